@@ -276,22 +276,6 @@ async def test_results_whose_input_has_expired_are_kept(simulated_mesh: Simulate
     assert await chain.values(HOURS) == [10, 5, 9, 9]
 
 
-async def test_a_rewind_does_not_forget_an_offline_device(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    chain = Chain(mesh, FUEL.with_options(retention="2h"))
-    await chain.start()
-    await chain.truck.publish(chain.fuel.of("truck"), 1, until="broker")
-    await mesh.advance(2)
-    with mesh.disconnect("truck"):
-        await chain.truck.publish(chain.fuel.of("truck"), 2)
-        await mesh.skip("3h")
-        await mesh.advance(70)
-        result = await mesh.command("consumer seek minutes --to first --yes", check=False)
-        assert "a rewind would forget it" in result.out
-    await mesh.advance(130)
-    assert await chain.values(MINUTES) == [3]
-
-
 async def test_the_command_names_what_expiry_keeps_it_from_correcting(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     minutes = MINUTES.with_options(retention="2h")

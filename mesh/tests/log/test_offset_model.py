@@ -14,6 +14,7 @@ import meshfold as mf
 from mesh.tests.support.models import Model, Steps, check_model
 from meshfold_core.errors import DecodeError
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.producer_state import ProducerState
 from meshfold_mesh.log import offset as module
 from meshfold_mesh.log.offset import RUNS_MAX, PassedCount, ReaderOffset, SequenceRanges, UnfinishedRange
 from meshfold_mesh.log.reading import offset_tracker
@@ -202,7 +203,7 @@ class EvictionModel(Model):
     async def start(self) -> Steps:
         self.offset = ReaderOffset()
         self.sources: list[bytes] = []
-        return {self.touch: 5, self.add_writer: 2, self.crash_and_reopen: 1}
+        return {self.touch: 5, self.crash_and_reopen: 1}
 
     async def touch(self) -> None:
         source = b"route %02d%d" % (self.chance.randrange(4), self.chance.randrange(4))
@@ -211,15 +212,6 @@ class EvictionModel(Model):
         if len(self.sources) > 5:
             counts = Counter(other[:-1] for other in self.sources)
             self.sources.remove(max(self.sources, key=lambda other: max(2, counts[other[:-1]])))
-
-    async def add_writer(self) -> None:
-        shared = self.offset.writers.get("route", {})
-        before = list(shared.items())
-        producer = self.chance.randbytes(8)
-        for _ in range(2):
-            self.offset.add_writer("route", producer, "node")
-        assert list(self.offset.writers["route"].items()) == [*before[-1:], (producer, "node")]
-        assert list(shared.items()) == before
 
     async def crash_and_reopen(self) -> None:
         self.offset = self.offset.copy()
@@ -233,6 +225,16 @@ def test_a_full_offset_evicts_the_oldest_source_of_a_crowded_route(monkeypatch: 
     monkeypatch.setattr(module, "SOURCES_MAX", 5)
     monkeypatch.setattr(module, "ROUTE_SOURCES_MAX", 2)
     check_model(EvictionModel, histories=3, steps=100)
+
+
+def test_invented_producers_evict_only_those_of_their_route(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "PRODUCERS_MAX", 5)
+    monkeypatch.setattr(module, "ROUTE_SOURCES_MAX", 2)
+    offset = ReaderOffset()
+    offset.set_producer(b"honest..producer", ProducerState())
+    for number in range(1, 6):
+        offset.set_producer(b"hostile.%d" % number, ProducerState(stored_ns=number))
+    assert list(offset.producers) == [b"honest..producer", b"hostile.3", b"hostile.4", b"hostile.5"]
 
 
 def test_the_old_runs_of_a_producer_are_kept_as_one_time_range() -> None:

@@ -77,7 +77,7 @@ class Voucher:
     @staticmethod
     def write(
         issuer: Issuer,
-        tree: KeyTree,
+        tree: KeyTree | None,
         address: Address,
         producer: bytes,
         key_epochs: bytes,
@@ -90,13 +90,17 @@ class Voucher:
     ) -> bytes:
         """Sign a voucher as a voter.
 
+        :param tree: None for frames that are not encrypted, so that no key leaves the mesh
         :param producer: an identity record
         :param voters_pub: the key of the receiving voters
         :param mirror: the route whose readers those voters give the keys to
         :raises KeyMissing: if this voter has no keys of these epochs
         """
         vector = unpack_vector(key_epochs)
-        keys = {key_class: tree.key(key_class, address.tokens, vector) for key_class in "md"}
+        keys = {
+            key_class: bytes(32) if tree is None else tree.key(key_class, address.tokens, vector)
+            for key_class in "md"
+        }
         meta, payload = (
             commitment(key_class, address.tokens, vector, key) for key_class, key in keys.items()
         )

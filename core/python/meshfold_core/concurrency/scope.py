@@ -162,7 +162,7 @@ class Scope:
 
     # Tasks
 
-    def spawn(self, name: str, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+    def spawn(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a task. Any error that it raises is a failure.
 
         The task may be cancelled. A closed scope cancels it before it starts.

@@ -11,7 +11,8 @@ from typing import Any
 import msgspec
 
 from meshfold_core.model.route import Route
-from meshfold_native import slice_batch
+from meshfold_mesh.delivery.producer_state import ProducerState
+from meshfold_native import Gap, Report, slice_batch
 from meshfold_security.stored import PROGRESS_SCHEMA
 
 __all__ = ("Batch",)
@@ -62,6 +63,38 @@ class Batch(msgspec.Struct, frozen=True):
     #: If it was joined from several frames and has sampled events: the last sequence number, `hlc` and
     #: `stored_ns` of each frame.
     frame_times: tuple[tuple[int, int, int], ...] = ()
+    #: The gaps of its producer that the reader has found before it, or that it fills. A reader of ranges also
+    #: finds those that it has skipped.
+    gaps: tuple[Gap, ...] = ()
+    #: Whether results wait for missing events of its producer from here on. None if that has not changed.
+    is_missing: bool | None = None
+    #: Progress reports of the voters that precede it, each with the producer that it is about.
+    reports: tuple[tuple[bytes, bytes], ...] = ()
+    #: What `ReaderOffset.producers` had before and after it.
+    states: tuple[ProducerState, ProducerState] | None = None
+
+    @property
+    def has_reader_reports(self) -> bool:
+        """Whether `reader_reports` has any."""
+        return bool(self.gaps or self.reports) or self.is_missing is not None
+
+    def reader_reports(self) -> list[tuple[bytes, bytes]]:
+        """Return the reports that a graph has to get before the batch, each with its producer."""
+        if not self.gaps and self.is_missing is None:
+            return list(self.reports)
+        report = Report()
+        for gap in self.gaps:
+            report = report.gap(gap)
+        if self.is_missing is not None:
+            report = report.missing(self.is_missing)
+        return [*self.reports, (self.producer, report.encode())]
+
+    def without_reader_reports(self) -> Batch:
+        """Return what is left to do when the graph has got them."""
+        if not self.has_reader_reports:
+            return self
+        states = self.states and (self.states[1], self.states[1])
+        return msgspec.structs.replace(self, gaps=(), is_missing=None, reports=(), states=states)
 
     def times_of(self, seq: int) -> tuple[int, int]:
         """Return `hlc` and `stored_ns` of the frame that had a sampled event."""

@@ -54,8 +54,10 @@ from meshfold_mesh.log.ranges import SeqRange
 from meshfold_mesh.log.reading.broker_batches import BrokerBatches
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.log_reader import LogReader, MergedBatches
-from meshfold_mesh.log.reading.retirements import Retirements
 from meshfold_mesh.log.reading.site_frames import SiteFrames
+from meshfold_mesh.log.reading.unread_events import (
+    StoredTimes,
+)
 from meshfold_mesh.log.supersessions import KnownSupersessions
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.consumer_names import CHANGELOGS
@@ -566,6 +568,7 @@ class DurableLog:
         *,
         own: bool = True,
         progress: bool = False,
+        counts_rejections: bool = True,
     ) -> LogReader:
         """Return a reader of the batches of up to 64 routes, which may have placeholders.
 
@@ -578,17 +581,26 @@ class DurableLog:
             is the same for every reader
         :param progress: whether it also returns progress reports, each after the earlier events of its
             producer. A report may be repeated, but not because it is both in an outbox and at the broker.
-            After the last event of a retired node or a removed site, it adds a report that ends their origins
+            See also `Batch.reader_reports`
+        :param counts_rejections: False if another reader is going to read the same frames
         """
         self.uses_shreddable_route |= any(map(self._rule.is_shreddable, routes))
         for route in routes:
             self.require_local(route)
         start = offset or ReaderOffset()
+        start.began_ns = start.began_ns or self._me.clock.now_ms() * 10**6
         entries = self.entries(routes, start)
-        broker = self.batches(entries, routes, start, lasting=offset is not None, own=own, progress=progress)
-        retirements = Retirements(self._trust.book, self._voters, broker, routes) if progress else None
+        broker = self.batches(
+            entries,
+            routes,
+            start,
+            lasting=offset is not None,
+            own=own,
+            progress=progress,
+            counts_rejections=counts_rejections,
+        )
         if offset is None or not own:
-            return LogReader(broker, None, retirements)
+            return LogReader(broker, None)
         merged = MergedBatches(
             scope=self._local.scope,
             outboxes=self.outboxes,
@@ -599,7 +611,16 @@ class DurableLog:
             now_ms=self._me.clock.now_ms,
             check_s=lambda: self._me.reporting.query_s,
         )
-        return LogReader(broker, merged, retirements)
+        return LogReader(broker, merged)
+
+    async def stored_times(
+        self, routes: Sequence[Route[Any]], offset: ReaderOffset, *, own: bool
+    ) -> StoredTimes:
+        """Read the event times that are stored after an offset, which it changes. See `StoredTimes.read`."""
+        reader = self.follow(routes, offset, own=own, counts_rejections=False)
+        return await StoredTimes.read(
+            reader, self._me.clock.now_ms() * 10**6, lambda: self.policy_sync.is_online
+        )
 
     def batches(
         self,
@@ -610,6 +631,7 @@ class DurableLog:
         lasting: bool = False,
         own: bool = True,
         progress: bool = False,
+        counts_rejections: bool = True,
     ) -> BrokerBatches:
         """Return a reader that verifies, decrypts and deduplicates entries. See `follow`."""
         return BrokerBatches(
@@ -617,7 +639,7 @@ class DurableLog:
             sites=self._sites,
             groups=self.groups,
             proofs=self.proofs,
-            refusals=self._diagnostics.refusals,
+            reject=self._diagnostics.refusals.reject if counts_rejections else lambda *_: None,
             entries=entries,
             routes=routes,
             offset=offset,

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, Protocol
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
+from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.producer_groups import consumer_group
 from meshfold_security import Header
@@ -30,6 +31,7 @@ __all__ = (
     "LABEL_HEADER",
     "PROGRESS_SCHEMA",
     "REFILL_HEADER",
+    "RETIREMENT_SEQ",
     "SNAPSHOT_SCHEMA",
     "EntryHeader",
     "EntryLabel",
@@ -37,12 +39,14 @@ __all__ = (
     "ProducerId",
     "Sealable",
     "Sections",
+    "constant_part",
     "events_in",
     "fill_entries",
     "group_in",
     "is_for_reader",
     "is_progress",
     "is_replaceable",
+    "is_retirement",
     "pack",
     "progress_batch",
     "schema_tag_of",
@@ -71,7 +75,14 @@ _ENVELOPE: Final = struct.Struct(">QB")
 _DESCRIBED: Final = 128
 #: The `first_seq` of a replaceable progress report.
 _REPLACEABLE: Final = 2
-_SIZES_WITH_GROUP: Final = (bytes([24]), bytes([24 + _DESCRIBED]))
+#: That of a report in which a voter names retired writers.
+RETIREMENT_SEQ: Final = 4
+#: The bits that hold the length of the producer id, and those that announce the two parts of a position.
+_ID_BITS: Final = 24
+_WITH_EVENT: Final = 32
+_WITH_TIME: Final = 64
+_EVENT: Final = struct.Struct(">8sQ")
+_TIME: Final = struct.Struct(">q")
 
 
 class Sealable(Protocol):
@@ -119,6 +130,11 @@ def progress_batch(content: bytes, *, is_replaceable: bool = False) -> Sections:
 def is_replaceable(header: Header) -> bool:
     """Return whether a frame is a progress report that the next such report of its signer replaces."""
     return header.schema_id == PROGRESS_SCHEMA and header.first_seq == _REPLACEABLE
+
+
+def is_retirement(header: Header) -> bool:
+    """Return whether a frame claims to be a voter's report of retired writers."""
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq == RETIREMENT_SEQ
 
 
 def is_progress(frame: bytes) -> bool:
@@ -174,14 +190,23 @@ class EntryHeader(NamedTuple):
     producer_id: ProducerId | None = None
     #: The description of the batch's schema, if the voters did not have it when the frame was created.
     description: bytes = b""
+    position: ProducerPosition | None = None
 
     def wrap(self, meta: bytes) -> bytes:
         """Return the metadata section of the frame."""
         producer_id = b"".join(self.producer_id or ())
-        if not self.description:
-            return _ENVELOPE.pack(self.token, len(producer_id)) + producer_id + meta
-        head = _ENVELOPE.pack(self.token, len(producer_id) + _DESCRIBED) + producer_id
-        return head + len(self.description).to_bytes(2) + self.description + meta
+        size = len(producer_id)
+        fields = producer_id
+        if self.description:
+            size |= _DESCRIBED
+            fields += len(self.description).to_bytes(2) + self.description
+        if (position := self.position) is not None:
+            if position.incarnation:
+                size |= _WITH_EVENT
+                fields += _EVENT.pack(position.incarnation, position.seq)
+            size |= _WITH_TIME
+            fields += _TIME.pack(position.time_ns)
+        return _ENVELOPE.pack(self.token, size) + fields + meta
 
     @classmethod
     def unwrap(cls, section: bytes) -> tuple[EntryHeader, bytes]:
@@ -192,7 +217,7 @@ class EntryHeader(NamedTuple):
         if len(section) < _ENVELOPE.size:
             raise FrameRejected("short", "a stored frame without its envelope")
         token, size = _ENVELOPE.unpack_from(section)
-        id_bytes = size % _DESCRIBED
+        id_bytes = size & ~(_DESCRIBED | _WITH_EVENT | _WITH_TIME)
         if id_bytes not in (0, 16, 24):
             raise FrameRejected("format", "a producer id that has neither 16 nor 24 bytes")
         start = end = _ENVELOPE.size + id_bytes
@@ -200,9 +225,16 @@ class EntryHeader(NamedTuple):
         if size >= _DESCRIBED:
             start += 2
             end = start + int.from_bytes(section[end:start])
+        description = section[start:end]
+        event_at = end
+        end += bool(size & _WITH_EVENT) * _EVENT.size + bool(size & _WITH_TIME) * _TIME.size
         if end > len(section):
             raise FrameRejected("short", "the envelope of a stored frame is cut off")
-        return cls(token, producer_id, section[start:end]), section[end:]
+        position = None
+        if size & _WITH_TIME:
+            incarnation, seq = _EVENT.unpack_from(section, event_at) if size & _WITH_EVENT else (b"", 0)
+            position = ProducerPosition(_TIME.unpack_from(section, end - _TIME.size)[0], incarnation, seq)
+        return cls(token, producer_id, description, position), section[end:]
 
     def ids(self, header: Header) -> tuple[bytes, bytes]:
         """Return the producer and the incarnation of the events in the frame with this header."""
@@ -213,7 +245,12 @@ class EntryHeader(NamedTuple):
 
 def group_in(section: bytes) -> bytes:
     """Return the producer group that a metadata section names, or nothing. It does not check the section."""
-    return section[25:33] if section[8:9] in _SIZES_WITH_GROUP else b""
+    return section[25:33] if section[8:9] and section[8] & _ID_BITS == _ID_BITS else b""
+
+
+def constant_part(envelope: bytes) -> bytes:
+    """Return the start of an encoded `EntryHeader` that consecutive batches of one run have in common."""
+    return envelope[: -_TIME.size] if envelope[8] & _WITH_TIME else envelope
 
 
 def pack(frames: Iterable[bytes]) -> bytes:

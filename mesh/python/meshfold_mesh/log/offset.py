@@ -18,6 +18,7 @@ from meshfold_core.errors import DecodeError
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.producer_state import ProducerState
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
@@ -36,6 +37,8 @@ __all__ = (
 SOURCES_MAX: Final = 4096
 #: A route with more of them evicts its own, so that its writer cannot make a reader repeat other routes.
 ROUTE_SOURCES_MAX: Final = 512
+#: Maximum number of producers whose states an offset keeps.
+PRODUCERS_MAX: Final = 16_384
 #: Maximum number of gaps per incarnation that can still be filled. Beyond that, the oldest is abandoned.
 GAPS_MAX: Final = 256
 #: A source named route tag + this + sender holds no sequence numbers, but the times of that sender's frames
@@ -204,34 +207,47 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     ahead: dict[str, int] = {}
     #: by route tag + producer: the timestamp of the last progress report that was read from an outbox
     reports: dict[bytes, int] = {}
-    #: Only for a reader of progress reports. By address and producer: the `WriterName` with whose retirement
-    #: the producer ends
-    writers: dict[str, dict[bytes, str]] = {}
+    #: by route tag + producer; see `GapDetector`
+    producers: dict[bytes, ProducerState] = {}
     #: by the address of a route with placeholders: the only matches that the reader gets
     partitions: dict[str, Partition] = {}
     #: By route tag: the last entry of a route that another partition had read beyond `stream_offset`, before
     #: this one took it over.
     route_offsets: dict[bytes, StreamOffset] = {}
+    #: when it was first used, by the reader's clock. Later events that it lacks do not precede its start
+    began_ns: int = 0
 
     def check_invariants(self) -> None:
         """Assert that the numbers of each source are valid, and that the counts are within their bounds."""
         for seen in self.sources.values():
             seen.check_invariants()
         assert all(count > 0 for _, _, count in self.again), "a finished entry is to be read again"
-        for writers in self.writers.values():
-            assert len(writers) <= ROUTE_SOURCES_MAX, "the writers of a route exceed their limit"
+        assert len(self.producers) <= PRODUCERS_MAX, "the producers exceed their limit"
 
     @property
     def furthest(self) -> tuple[int, int]:
         """The time and the number of the last entry that it has read of any route."""
         return max((read.time_ns, read.seq) for read in (self.stream_offset, *self.route_offsets.values()))
 
-    def add_writer(self, address: str, producer: bytes, writer: str) -> None:
-        """Record the writer of a producer."""
-        known = self.writers.get(address, {})
-        if known.get(producer) != writer:
-            # Copies of this offset share the old dictionary.
-            self.writers[address] = dict([*known.items()][1 - ROUTE_SOURCES_MAX :]) | {producer: writer}
+    def set_producer(self, name: bytes, state: ProducerState) -> None:
+        """Record the state of a producer. At the limit, the route with the most loses its older half."""
+        producers = self.producers
+        producers[name] = state
+        if len(producers) > PRODUCERS_MAX:
+            ((tag, count),) = Counter(other[:8] for other in producers).most_common(1)
+            prefix = tag if count > ROUTE_SOURCES_MAX else b""
+            ages = sorted(
+                (known.stored_ns, other) for other, known in producers.items() if other.startswith(prefix)
+            )
+            for _, other in ages[: max(1, count // 2)]:
+                del producers[other]
+
+    def restore_producers(self, unfinished: Sequence[Batch]) -> None:
+        """Undo the effect of some last batches on `producers`, so that the next reader finds their gaps."""
+        for batch in reversed(unfinished):
+            name = batch.route.addr.tag + batch.producer
+            if batch.states is not None and name in self.producers:
+                self.producers[name] = batch.states[0]
 
     def has_passed(self, report: Batch) -> bool:
         """Return whether a progress report comes before this offset, at the broker or in an outbox.
@@ -311,7 +327,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             rows=dict(self.rows),
             ahead=dict(self.ahead),
             reports=dict(self.reports),
-            writers=dict(self.writers),
+            producers=dict(self.producers),
         )
 
     def finished(self, route: Route[Any]) -> PassedCount | None:
@@ -360,7 +376,8 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             sources=own,
             missed=self.missed,
             ahead=dict.fromkeys(self.ahead, 0),
-            writers=dict(self.writers),
+            producers=dict(self.producers),
+            began_ns=self.began_ns,
             partitions=self.partitions,
         )
 

@@ -1,4 +1,4 @@
-"""The call by which a reader learns when the writers of its routes were retired."""
+"""The content of the entry by which the voters end the origins of retired nodes and removed sites."""
 
 from __future__ import annotations
 
@@ -6,39 +6,24 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_mesh.protocol.call import Call, Record
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.field_types import Int64
 
-__all__ = ("DURABLE_RETIRED", "WRITERS_MAX", "RetiredQuery", "RetiredWriters", "WriterName")
+__all__ = ("RETIRED_MAX", "RETIREMENTS", "VOTERS_GROUP", "WHOLE_SITE", "Retirements")
 
-#: The writers in one query.
-WRITERS_MAX: Final = 256
-
-#: The tag of a node of this mesh in hex, or `@` and the name of another site.
-WriterName = Annotated[str, msgspec.Meta(max_length=256)]
-
-
-class RetiredQuery(Record, frozen=True):
-    """The query `durable_retired`."""
-
-    writers: Annotated[list[WriterName], msgspec.Meta(max_length=WRITERS_MAX)]
+#: The writers in one entry.
+RETIRED_MAX: Final = 1024
+#: In a mirror, it takes the place of a tag and means all writers.
+WHOLE_SITE: Final = b""
+#: In the groups of a voucher, it says that the signer is or was a voter. No node can join it.
+VOTERS_GROUP: Final = b"voters"
 
 
-class RetiredWriters(Record, frozen=True):
-    """The nodes of a query that were retired, and its sites that were removed."""
+class Retirements(msgspec.Struct, array_like=True):
+    """When writers of a route were retired."""
 
-    #: by writer: a time in ns by the broker's clock, after which it has stored nothing
-    times_ns: Annotated[dict[WriterName, Int64], msgspec.Meta(max_length=WRITERS_MAX)] = {}
-    #: that clock now
-    now_ns: Int64 = 0
+    #: in ns since 1970, by tag
+    times_ns: Annotated[dict[bytes, Int64], msgspec.Meta(max_length=RETIRED_MAX)]
 
 
-DURABLE_RETIRED: Final = Call(
-    "durable_retired",
-    RetiredQuery,
-    RetiredWriters,
-    answered_by="leader",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=False,
-)
+RETIREMENTS: Final = Codec("log.retirements", Retirements)

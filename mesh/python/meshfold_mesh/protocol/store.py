@@ -43,6 +43,7 @@ __all__ = (
     "DURABLE_TRIM",
     "DURABLE_USAGE",
     "DURABLE_WRITER_ADDED",
+    "EXPIRED_WRITERS_MAX",
     "FOLLOWED_MAX",
     "PULL_BYTES_MAX",
     "PULL_ENTRIES_MAX",
@@ -57,6 +58,7 @@ __all__ = (
     "DeclareResponse",
     "DeclareRoute",
     "ExpectedEntry",
+    "ExpiredWriter",
     "FetchChunk",
     "FollowResponse",
     "FollowRoutes",
@@ -104,6 +106,8 @@ CREDIT_BYTES: Final = 4 * 1024 * 1024
 FOLLOWED_MAX: Final = 64
 #: The maximum writers that are sent to a new reader up front.
 WRITERS_TOLD_MAX: Final = 16
+#: The maximum writers without a retained entry that the state of a route lists.
+EXPIRED_WRITERS_MAX: Final = 32
 #: The largest batch of a pull consumer, and the seconds without a request after which the server
 #: removes the consumer.
 PULL_ENTRIES_MAX: Final = 8192
@@ -275,6 +279,16 @@ class RouteLayout(Record, frozen=True):
     extents: list[tuple[bytes, Count, Count]]
 
 
+class ExpiredWriter(Record, frozen=True, array_like=True):
+    """A writer whose entries have all expired."""
+
+    tag: _Tag
+    producer: _Tag
+    last: StreamOffset
+    #: `offline_max` of its roles, or 0, if it is offline and expected to return
+    offline_max_ns: Count | None = None
+
+
 class RouteState(Record, frozen=True):
     """A route as the voters know it."""
 
@@ -307,6 +321,9 @@ class RouteState(Record, frozen=True):
     is_incomplete: bool = False
     #: when the newest of the expired events had been stored, at the latest
     expired_ns: Count = 0
+    #: how many nodes have stored entries
+    writers: Count = 0
+    expired_writers: Annotated[list[ExpiredWriter], msgspec.Meta(max_length=EXPIRED_WRITERS_MAX)] = []
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""
@@ -469,6 +486,8 @@ class Proof(Record, frozen=True):
     #: whether the control log has counted the attestation. Only then do the voters detect every loss of it or
     #: of its entries
     is_saved: bool = False
+    #: for `seq` 0: the identity of the producer, if it has stored retirements as a voter
+    voter: bytes = b""
 
 
 class ExpectedEntry(Record, frozen=True):

@@ -60,6 +60,8 @@ class VoucherKeys(Record, frozen=True):
     refused: str = ""
     #: entries stored after this time must not use the voucher, because its site has revoked the producer
     revoked_ns: int | None = None
+    #: `offline_max` of the link that carries the mirror
+    offline_max_ns: int = 0
 
     def __repr__(self) -> str:
         return "Keys(REDACTED)"

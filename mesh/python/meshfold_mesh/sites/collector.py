@@ -19,7 +19,7 @@ from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, is_retirement
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.frames import StoredFrame, StoredFrames
 from meshfold_mesh.log.reading.mirrored import unwrap
@@ -27,6 +27,7 @@ from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.retirements import VOTERS_GROUP
 from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
 from meshfold_mesh.protocol.store import FollowResponse
 from meshfold_mesh.protocol.vouchers import VouchRequest
@@ -154,7 +155,12 @@ class FrameCollector:
         opener = self._sealing.opener
         header = Header.parse(frame)
         tag = header.sender_tag
-        if not is_mirror(route.address):
+        if is_retirement(header):
+            opener.verify_stored(route.addr, frame, await self._log.proofs.voter(route.addr, tag), "none")
+            # A site that was removed here may still reach the other site on another path.
+            if not is_mirror(route.address):
+                self._verified.append((entry, b"", frame))
+        elif not is_mirror(route.address):
             writer = await self._log.proofs.writer(route.addr, tag, header.incarnation, entry)
             secrecy = await self._log.opener.accepted_secrecy(route, header)
             opener.verify_stored(route.addr, frame, writer, secrecy)
@@ -200,6 +206,8 @@ class FrameCollector:
             memberships = (
                 {} if theirs else await groups.memberships(self._route.addr, header.sender_tag, entry)
             )
+            if is_retirement(header):
+                memberships = {VOTERS_GROUP: True}
             token = state.token if state else 0
             if header.schema_id != PROGRESS_SCHEMA:
                 self._schema_id = header.schema_id

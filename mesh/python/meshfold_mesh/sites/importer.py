@@ -152,6 +152,7 @@ class ChannelImporter:
                     bundle,
                     payloads=payloads,
                     after_gap=bool(channel.gaps) and number == channel.done + 1,
+                    has_overtaken=number > channel.done + 1,
                 )
             except FrameRejected as error:
                 journal.totals.reject(error.reason)

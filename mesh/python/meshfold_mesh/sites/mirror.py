@@ -28,14 +28,16 @@ def split_frame(frame: bytes) -> tuple[bytes, bytes]:
     return frame[:middle] + (payload and hashlib.sha256(payload).digest()) + frame[-SIGNATURE_BYTES:], payload
 
 
-def wrap(number: int, bundle: Bundle, *, payloads: bool, after_gap: bool = False) -> Sections:
+def wrap(
+    number: int, bundle: Bundle, *, payloads: bool, after_gap: bool = False, has_overtaken: bool = False
+) -> Sections:
     """Return the mirror batch for a bundle. One with nothing but progress reports is itself a report.
 
     :param payloads: whether the bundle's frames include their payloads
     :raises FrameRejected: if the bundle has no frames
     """
     parts = [split_frame(frame) if payloads else (frame, b"") for frame in unpack(bundle.frames)]
-    meta = MirroredBatch(bundle.voucher, [frame for frame, _ in parts], after_gap)
+    meta = MirroredBatch(bundle.voucher, [frame for frame, _ in parts], after_gap, has_overtaken)
     has_events = not all(is_progress(frame) for frame, _ in parts)
     return Sections(
         number if has_events else 1,

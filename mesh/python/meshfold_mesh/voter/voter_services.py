@@ -87,6 +87,7 @@ class VoterServices:
         self.store = StoreHandlers(
             me=me,
             trust=trust,
+            sealing=sealing,
             connection=connection,
             diagnostics=diagnostics,
             handlers=responder,

@@ -109,8 +109,12 @@ class Outputs:
                     because="step",
                 )
         await poll_until(lambda: all(self.writers[output.address].can_seal for output in outputs))
-        header = EntryHeader(0, producer_id)
-        return [self.writers[output.address].seal(output, header, output.schema_id) for output in outputs]
+        return [
+            self.writers[output.address].seal(
+                output, EntryHeader(0, producer_id, position=output.position), output.schema_id
+            )
+            for output in outputs
+        ]
 
     def is_live(self, output: OutputBatch) -> bool:
         """Return whether a batch is for a live route, in which case no later run may send it again."""

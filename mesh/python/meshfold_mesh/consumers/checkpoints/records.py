@@ -13,6 +13,7 @@ import msgspec
 
 from meshfold_core.operators.state_changes import Increment
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.log.position import ProducerPosition
 
 __all__ = (
     "CHANGELOG_RECORD",
@@ -75,6 +76,7 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
     schema_id: bytes
     #: whether an event has the taint TRUST_MIXED_SOURCES, so that the batch must not be compressed
     mixed_sources: bool = False
+    position: ProducerPosition | None = None
 
     @property
     def size_bytes(self) -> int:

@@ -128,13 +128,13 @@ class BrokerCheckpoints(Checkpoints):
 
         After a takeover, only the outputs of the last checkpoint can therefore be missing.
         """
-        header = EntryHeader(self.lease.token.number, producer_id)
         for output in outputs:
             self.lease.check()
             if self._outputs.is_forwarded(output):
                 await self._outputs.forward([output], producer_id)
             else:
                 await self._join_group(output.address)
+                header = EntryHeader(self.lease.token.number, producer_id, position=output.position)
                 await self._outputs.writers[output.address].append(output, header, output.schema_id)
 
     async def _join_group(self, address: str) -> None:

@@ -41,7 +41,7 @@ def reduced(offset: ReaderOffset, partitions: dict[str, Partition]) -> ReaderOff
 
 
 def _matches(offset: ReaderOffset, partitions: Mapping[str, Partition]) -> list[tuple[Address, Partition]]:
-    addresses = map(parse_address, dict.fromkeys((*offset.first_keys, *offset.passed, *offset.writers)))
+    addresses = map(parse_address, dict.fromkeys((*offset.first_keys, *offset.passed)))
     return [
         (address, partition)
         for address in addresses
@@ -60,7 +60,7 @@ def _with_routes(offset: ReaderOffset, addresses: Collection[Address], *, keep: 
         passed={text: count for text, count in offset.passed.items() if (text in texts) == keep},
         again=[entry for entry in offset.again if (entry[0] in tags) == keep],
         first_keys={text: epochs for text, epochs in offset.first_keys.items() if (text in texts) == keep},
-        writers={text: writers for text, writers in offset.writers.items() if (text in texts) == keep},
+        producers={name: state for name, state in offset.producers.items() if (name[:8] in tags) == keep},
         route_offsets={tag: read for tag, read in offset.route_offsets.items() if (tag in tags) == keep},
     )
 
@@ -72,6 +72,6 @@ def _joined(offset: ReaderOffset, parts: Sequence[ReaderOffset]) -> ReaderOffset
         joined.passed |= part.passed
         joined.again += [entry for entry in part.again if entry not in offset.again]
         joined.first_keys |= part.first_keys
-        joined.writers |= part.writers
+        joined.producers |= part.producers
         joined.route_offsets |= part.route_offsets
     return joined

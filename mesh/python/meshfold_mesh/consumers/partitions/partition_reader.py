@@ -31,6 +31,9 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.log.reading.unread_events import (
+    StoredTimes,
+)
 from meshfold_mesh.protocol.store import SIZE_BYTES, RouteState, StreamOffset
 
 __all__ = ("PartitionReader", "PartitionSlice")
@@ -298,6 +301,15 @@ class PartitionReader:
     def has_reports(self) -> bool:
         """Whether `reports` has something."""
         return bool(self._queue) and not self._is_own(self._queue[0])
+
+    @property
+    def upcoming(self) -> SplitBatch | None:
+        """The first batch in its queue."""
+        return self._queue[0] if self._queue else None
+
+    def stored_times(self, offset: ReaderOffset) -> asyncio.Task[StoredTimes]:
+        """See `ReaderPool.stored_times`."""
+        return self._pool.stored_times(offset)
 
     def reports_done(self, batches: int) -> None:
         """Advance the offset past the batches of these reports."""

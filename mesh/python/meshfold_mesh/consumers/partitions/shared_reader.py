@@ -27,6 +27,9 @@ from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_b
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.log.reading.unread_events import (
+    StoredTimes,
+)
 from meshfold_mesh.protocol.store import StreamOffset
 
 __all__ = ("QUEUE_BYTES", "ReaderPool", "SharedReader")
@@ -97,6 +100,16 @@ class ReaderPool:
         self.split = split
         self.readers: list[SharedReader] = []
         self.is_stopping = False
+        #: the time of storage from which the times were last read, and the task that reads them
+        self._times: tuple[int, asyncio.Task[StoredTimes]] | None = None
+
+    def stored_times(self, offset: ReaderOffset) -> asyncio.Task[StoredTimes]:
+        """Return a task for `DurableLog.stored_times`. Partitions that ask at the same time share it."""
+        since_ns = max(offset.stream_offset.time_ns, offset.since_ns or 0)
+        if self._times is None or self._times[0] > since_ns or self._times[1].done():
+            reading = self.log.stored_times(self.inputs, offset, own=False)
+            self._times = since_ns, self.scope.spawn("reading the times of the input", reading)
+        return self._times[1]
 
     def stop(self) -> None:
         """Stop the leading reader, so that all partitions can finish at its offset. Idempotent."""

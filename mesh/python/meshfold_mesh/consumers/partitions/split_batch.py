@@ -59,7 +59,9 @@ class SplitBatch:
         shares = {number: without_events(items, earlier) for number, items in self.shares.items()}
         return replace(
             self,
-            batch=structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0, resent=0),
+            batch=structs.replace(
+                self.batch.without_reader_reports(), seen=seq - self.batch.first_seq, missed=0, resent=0
+            ),
             common=self.common._replace(items=without_events(self.common.items, earlier)),
             shares={number: items for number, items in shares.items() if items},
         )
@@ -68,7 +70,9 @@ class SplitBatch:
         """Return only the progress, for a partition that has already received its events, which end before
         `seq`.
         """
-        batch = structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0, resent=0)
+        batch = structs.replace(
+            self.batch.without_reader_reports(), seen=seq - self.batch.first_seq, missed=0, resent=0
+        )
         return SplitBatch(batch, self.stream_offset, DecodedBatch([]), {}, report=self.report)
 
 
@@ -99,6 +103,7 @@ def without_batches(offset: ReaderOffset, batches: Sequence[tuple[Batch, StreamO
         ],
     )
     # The next reader finds these gaps again.
+    before.restore_producers([batch for batch, _ in batches if batch.seen < batch.count or batch.is_progress])
     before.missed = max(0, before.missed - sum(batch.missed for batch, _ in unread if batch.previous_seq))
     return before
 

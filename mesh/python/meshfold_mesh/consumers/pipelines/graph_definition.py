@@ -157,7 +157,9 @@ class GraphDefinition(TaskDefinition):
         if not (self._spec.reported_outputs and has_run(checkpoints.state.parts)):
             return
         reports = [report_batch(route, end_report(successors)) for route in self._spec.reported_outputs]
-        producer_id = checkpoints.producer_id.with_incarnation(self._head(context, checkpoints).incarnation)
+        head = self._head(context, checkpoints)
+        reports = head.with_positions(reports, checkpoints.producer, 0)
+        producer_id = checkpoints.producer_id.with_incarnation(head.incarnation)
         if checkpoints.is_local:
             await checkpoints.commit(checkpoints.state.joined(), reports, producer_id, 0)
         await checkpoints.send(reports, producer_id)
@@ -185,7 +187,6 @@ class GraphDefinition(TaskDefinition):
         for other in old:
             # An interrupted rewind may still owe results, and any of its keys may now belong to this task.
             head.rewind.include(other.rewind)
-            head.backlogs.include(other.backlogs)
             if other.offset and any(route.address not in other.inputs for route in self.inputs):
                 # The old task never read one of the inputs, so the rewind does not replay it. Results that
                 # depend on its past are tainted as partial.

@@ -261,7 +261,6 @@ class GraphRunner(TaskRunner):
         """See `TaskRunner.check_inputs`."""
         if self.spec.kind == "pipeline":
             self.inputs.superseded.check(self._node, will_rewind=will_rewind)
-            self._rewinder.check_backlogs(self._node)
 
     @property
     def _node(self) -> str:
@@ -532,8 +531,6 @@ class GraphRunner(TaskRunner):
 
         # 3. Notify the waiting callers.
         self.counters = counters
-        if self.state.head.backlogs.dropped:
-            self._rewinder.check_backlogs(self._node)
         self.task.committed(outputs)
         for waiter in self._waiting[:waiting]:
             if not waiter.done():

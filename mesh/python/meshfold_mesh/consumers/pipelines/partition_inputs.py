@@ -9,6 +9,7 @@ from functools import partial
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
+from meshfold_mesh.consumers.partitions.split_batch import SplitBatch
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInputs
@@ -70,8 +71,12 @@ class PartitionInputs(TaskInputs):
 
     async def _poll(self) -> None:
         if (share := await self._partition.poll()) is not None:
-            self._batches.append(CurrentBatch(share.batch, share.stream_offset))
+            self._add(share.batch, share.stream_offset)
             self._begin(self._batches[-1], share.decoded)
+
+    @property
+    def _upcoming(self) -> CurrentBatch | SplitBatch | None:
+        return super()._upcoming or self._partition.upcoming
 
     def _item_between_batches(self) -> WorkItem | None:
         if not self._partition.has_reports:

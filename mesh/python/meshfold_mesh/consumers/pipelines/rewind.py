@@ -12,7 +12,7 @@ This module uses no network and no clock.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
@@ -21,14 +21,11 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.offset import EARLIER_RUNS, TIMES, ReaderOffset
+from meshfold_mesh.log.position import CLOCK_SKEW_NS
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import RouteState
 
 __all__ = ("Rewind",)
-
-#: How far a producer's times may be ahead when they bound a gap. Without a limit, one device could taint all
-#: future results of its fleet.
-CLOCK_SKEW_NS: Final = 60 * 10**9
 
 
 def _ns_after(hlc: int) -> int:

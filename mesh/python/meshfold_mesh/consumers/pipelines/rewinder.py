@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import structs
 
 from meshfold_core.logs import get_logger
-from meshfold_mesh.consumers.commands import moved, seek_command, skipped_events
+from meshfold_mesh.consumers.commands import moved, skipped_events
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_ns
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
@@ -19,13 +19,12 @@ from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold_mesh.consumers.recent_losses import LOSS_TIMES, WARNING_S
+from meshfold_mesh.consumers.recent_losses import LOSS_TIMES
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
-from meshfold_native import oldest_origin_ns
 
 __all__ = ("Rewinder",)
 
@@ -38,12 +37,6 @@ REFILL_S: Final = 60.0
 ACTORS_S: Final = 5.0
 #: Seconds after which a rewind is reported as a warning, because new events wait for it.
 SLOW_S: Final = 60.0
-#: An origin that has not advanced for this long is offline. A quiet producer reports every three minutes.
-SILENT_NS: Final = 300 * 10**9
-_WOULD_FORGET: Final = (
-    "results are waiting for an origin whose events have all expired, and a rewind would forget it. Rewind"
-    " when that origin has delivered its events, or retire its node; `meshfold status` names it"
-)
 
 
 class Rewinder:
@@ -125,10 +118,6 @@ class Rewinder:
         expired_ns = max(command.expired_ns, self._context.log.outboxes.expired_ns(state.spec.inputs))
         command = structs.replace(command, expired_ns=expired_ns)
         skipped = skipped_events(self._passed, state.spec.inputs, command)
-        if command.action == "seek_backward" and self._would_forget_origin(command):
-            _log.warning("%s cannot seek backward: %s", state.spec.name.text, _WOULD_FORGET)
-            state.commands.seek = CommandResult(command.id, refusal=_WOULD_FORGET)
-            return
         if command.is_forward:
             state.counters["skipped"] += skipped or 0
             self._seek_forward(command)
@@ -139,29 +128,6 @@ class Rewinder:
         if not command.is_downstream:
             state.commands.update_skip_rules(command)
         state.commands.seek = CommandResult(command.id, skipped)
-
-    def check_backlogs(self, node: str) -> None:
-        """Warn if the results lack a recent backlog, unless `late=` has kept it.
-
-        :param node: the node that has the checkpoint, or an empty string with failover
-        """
-        state = self._state
-        backlog = state.head.backlogs.earliest(self._now_ns - WARNING_S * 10**9)
-        if backlog is None or not state.counters["late"]:
-            state.graph.problems.clear("backlog")
-            return
-        since_ns = backlog.since_ns - lookahead_ns(state.graph)
-        state.graph.problems.report(
-            "backlog",
-            f"a backlog on {backlog.route} was late, because results did not wait for its producer yet",
-            fix=f"to add it, run `{seek_command(state.spec.name.consumer, since_ns, node)}`",
-            severity="warning",
-        )
-
-    def _would_forget_origin(self, command: ConsumerCommand) -> bool:
-        advanced_ns = oldest_origin_ns(self._state.graph) if command.expired_ns else None
-        before_ns = min(command.expired_ns, self._now_ns - SILENT_NS)
-        return advanced_ns is not None and advanced_ns <= before_ns
 
     def _seek_forward(self, command: ConsumerCommand) -> None:
         target = moved(self._passed, command)
@@ -211,10 +177,9 @@ class Rewinder:
         state.dead.cancel_redrives()
         results = (letter for letter in state.dead.find() if letter.id.startswith(RESULT_PREFIX))
         state.dead.remove(letter for letter in results if letter.at_ms >= (time_ns or 0) // 10**6)
-        has_backlog = bool(state.head.backlogs.dropped)
         self._begin(Rewind(self._passed, self._now_ns, time_ns))
-        if has_backlog:
-            # If a part of it stays late, the replay causes a new warning.
+        if not command.is_downstream:
+            # If events stay late, the replay causes a new warning.
             del state.counters[LOSS_TIMES["late"]]
 
     @property
@@ -273,7 +238,7 @@ class Rewinder:
                 self._drained_at = now
             if now < self._drained_at + REFILL_S:
                 return
-        if not self._state.release_results():
+        if not self._inputs.release_results():
             return
         if self._state.task.is_idle() or now >= self._drained_at + ACTORS_S:
             rewind.add_gap(unread_ns)

@@ -8,7 +8,6 @@ import math
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -30,7 +29,6 @@ from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.late_backlogs import LateBacklog, LateBacklogs
 from meshfold_mesh.consumers.pipelines.lookback import lookbacks, rebuilt_from
 from meshfold_mesh.consumers.pipelines.replacement import Replacement
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
@@ -43,19 +41,18 @@ from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER, STATE_ID_BYTES
 from meshfold_native import (
+    batch_times,
     declare,
     guard_batch,
     known_routes,
-    limit_watermarks,
     published,
-    release_watermarks,
     restore,
     set_intermediate,
     set_storage_time,
-    take_late_backlog,
 )
 
 __all__ = ("TaskGraph", "TaskHeader")
@@ -105,7 +102,12 @@ class TaskHeader(msgspec.Struct, array_like=True):
     epoch_seed: bytes = b""
     #: See `KEEP_ORIGINS_NS`.
     keeps_origins_until_ns: int = 0
-    backlogs: LateBacklogs = msgspec.field(default_factory=LateBacklogs)
+    #: Whether it has to know the times of its unread input, and the routes for which its results wait.
+    is_replaying: bool = False
+    held: list[str] = []
+    #: The producer of its outputs, and its position on each, by address.
+    producer: bytes = b""
+    positions: dict[str, ProducerPosition] = {}
     #: On a node that replaces a retired one: the time of the first event of each input, by address.
     first_inputs_ns: dict[str, int] = {}
 
@@ -148,13 +150,29 @@ class TaskHeader(msgspec.Struct, array_like=True):
         self.next_state_id = os.urandom(STATE_ID_BYTES)
         self.recomputed_ns = since_ns
         self.is_recomputing = True
-        self.backlogs.add_since(since_ns)
 
     def begin_incarnation(self) -> None:
         """Give the outputs new ids."""
         self.incarnation = self.state_id + os.urandom(8 - STATE_ID_BYTES)
         self.next_state_id = b""
         self.numbers = dict.fromkeys(self.numbers, 0)
+
+    def with_positions(self, outputs: list[OutputBatch], producer: bytes, now_ns: int) -> list[OutputBatch]:
+        """Return the next outputs, each with the position from which it continues."""
+        if producer != self.producer:
+            self.producer = producer
+            self.positions = {}
+        placed: list[OutputBatch] = []
+        for output in outputs:
+            position = self.positions.get(output.address, ProducerPosition())
+            if output.count:
+                last_seq = output.first_seq + output.count - 1
+                self.positions[output.address] = position.after(
+                    self.incarnation, last_seq, batch_times(output.meta)[3], now_ns
+                )
+                position = position.before(self.incarnation, output.first_seq)
+            placed.append(msgspec.structs.replace(output, position=position))
+        return placed
 
     @property
     def parts(self) -> dict[str, bytes]:
@@ -223,8 +241,7 @@ class TaskGraph:
         self.replacement = replacement
         #: Whether this run filters its results only because of that.
         self.omits_stored = replacement is not None and not (replay or replacement.is_over(head.marks))
-        #: the time of storage of the last input of this run, if it is a replay that adds late backlogs
-        self._replayed_ns = 0 if rewind is not None and head.backlogs.added else None
+        head.is_replaying |= bool(self._new_inputs) or not head.offset
         self._filter = self._result_filter()
         graph = Graph(
             name=spec.name.consumer,
@@ -286,8 +303,6 @@ class TaskGraph:
     def _prepare_replay(self) -> None:
         if self.replacement is not None:
             self.replacement.attach(self.graph, self.head.first_inputs_ns)
-        if self._replayed_ns is not None:
-            limit_watermarks(self.graph, self.head.backlogs.watermark_max_ns(0))
 
     def _result_filter(self) -> ResultFilter | None:
         times = [own.since_ns for own in (self.backfill, self.rewind) if own and own.since_ns is not None]
@@ -396,7 +411,6 @@ class TaskGraph:
     def clear(self, clearing: Clearing) -> None:
         """Have the task begin empty after the next commit. It raises the errors of `Task.clear`."""
         self.task.clear(clearing)
-        self.record_backlog()
         if clearing == "all":
             self.dead.remove(self.dead.find(), "read_again")
 
@@ -424,25 +438,10 @@ class TaskGraph:
         """Say when the next events were stored. 0: when the last ones were. None: they are live."""
         if stored_ns:
             self.head.stored_ns = self._stored_ns = stored_ns
-            if self._replayed_ns is not None and stored_ns != self._replayed_ns:
-                # A batch can begin with events that were stored earlier, so the previous one decides.
-                limit_watermarks(self.graph, self.head.backlogs.watermark_max_ns(self._replayed_ns))
-                self._replayed_ns = stored_ns
         elif stored_ns is not None:
             stored_ns = self._stored_ns
         if self.spec.inputs:
             set_storage_time(self.graph, stored_ns)
-
-    def release_results(self) -> bool:
-        """Stop waiting for late backlogs, at the end of a replay. Return False if that has to be retried."""
-        return self._replayed_ns is None or self.task.act(partial(release_watermarks, self.graph))
-
-    def record_backlog(self) -> None:
-        """Add the late backlog of the last steps to the header."""
-        if (backlog := take_late_backlog(self.graph)) is not None:
-            since_ns, tag, stored_ns = backlog
-            routes = (route.text for route in known_routes(self.graph) if route.addr.tag == tag)
-            self.head.backlogs.record(LateBacklog(since_ns, stored_ns, next(routes, "an input")))
 
     @property
     def report_s(self) -> float:
@@ -472,9 +471,9 @@ class TaskGraph:
         if (progress := self.task.progress) is not None:
             with_reports = progress.around(outputs)
             outputs = outputs if self._is_silent else with_reports
+        outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])
         head.steady_ns = self._clock.now()[1]
         head.offset = offset
-        self.record_backlog()
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
         if self.rewind is not None and not self.rewind.is_reset:

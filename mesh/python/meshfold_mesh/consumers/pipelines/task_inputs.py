@@ -18,8 +18,11 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import repeat, takewhile
 from typing import Any, Final, NamedTuple
+
+from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import DecodeError, MeshfoldError
@@ -33,22 +36,25 @@ from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
-from meshfold_mesh.consumers.partitions.split_batch import without_events
+from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
 from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.superseded_inputs import SupersededInputs
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.pipelines.unread_inputs import UnreadInputs
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncovered
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import LogReader, ReaderOffset
 from meshfold_mesh.log.offset import UnfinishedRange
+from meshfold_mesh.log.reading.unread_events import (
+    RouteReport,
+)
 from meshfold_mesh.log.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
-from meshfold_native import push_progress
 
 __all__ = ("CurrentBatch", "TaskInputs")
 
@@ -130,6 +136,9 @@ class TaskInputs(ABC):
         self._is_new = not graph.head.offset
         #: Whether the replay of a reset has reached an event that the task had not passed.
         self._is_at_new_event = False
+        self._unread = UnreadInputs(context, graph, reader, self.offset)
+        #: Whether the last work item has the reports of that.
+        self._is_unread_item = False
         self._is_first = context.totals(graph.spec.name.task).is_first
         DeadLetterAccounts(graph.dead, self._accounts, counts_shared=self._is_first).start()
 
@@ -185,8 +194,10 @@ class TaskInputs(ABC):
             self._graph.counters["missed"] = offset.missed
         if not self._batches:
             return offset
-        unfinished = [current.unfinished for current in self._batches if not current.batch.is_progress]
-        return offset.without(self._batches[0].stream_offset, unfinished)
+        unfinished = [current.unfinished for current in self._batches if current.batch.count]
+        offset = offset.without(self._batches[0].stream_offset, unfinished)
+        offset.restore_producers([current.batch for current in self._batches])
+        return offset
 
     @property
     def stored_ns(self) -> int | None:
@@ -205,17 +216,52 @@ class TaskInputs(ABC):
             return [current.batch for current in self._joined for _ in current.plain_events]
         return repeat(self._batches[0].batch) if self.stored_ns else ()
 
+    def _add(self, batch: Batch, stream_offset: StreamOffset) -> None:
+        """Queue a batch that was read. What the reader reports about it becomes a work item before it."""
+        if batch.has_reader_reports and batch.count and self._graph.spec.reads_progress:
+            rewind = self._graph.rewind
+            if rewind is None or rewind.is_reset or covered(rewind.passed, batch):
+                item = WorkItem([], action=partial(self._push_report, batch, b""))
+                self._batches.append(
+                    CurrentBatch(structs.replace(batch, count=0), stream_offset, deque([item]))
+                )
+            batch = batch.without_reader_reports()
+        self._batches.append(CurrentBatch(batch, stream_offset))
+
     def _push_report(self, batch: Batch, content: bytes) -> None:
-        """Deliver progress of a batch's producer."""
-        route = self._routes.given(batch.route)
-        address = batch.route.addr
-        device = route.addr.device_of(address) if route.placeholders else None
+        """Deliver what the reader reports about a batch, and then any progress of its producer."""
         self._graph.set_input_time(batch.stored_ns)
+        if batch.has_reader_reports:
+            rewind = self._graph.rewind
+            if rewind is not None and not rewind.is_reset:
+                # The next run continues from another offset, whose reader would never end the wait.
+                batch = structs.replace(batch, is_missing=None)
+            self._push_all(RouteReport(batch.route, *report) for report in batch.reader_reports())
         try:
-            content = self.superseded.report(batch, route, content)
-            push_progress(self._graph.graph, route, content, batch.producer, address.tag, device)
+            if content:
+                content = self.superseded.report(batch, self._routes.given(batch.route), content)
+                self._push_all([RouteReport(batch.route, batch.producer, content)])
         except DecodeError:
             self._refusals.reject("batch", batch.route.text)
+
+    def _push_all(self, reports: Iterable[RouteReport], stored_ns: int = 0) -> None:
+        if stored_ns:
+            self._graph.set_input_time(stored_ns)
+        for report in reports:
+            report.push(self._graph.graph, self._routes.given(report.route))
+
+    def release_results(self) -> bool:
+        """Stop waiting for unread input, at the end of a rewind. Return False if that has to be retried."""
+        unread = self._unread
+        unread.release()
+        if unread.reports and self._graph.task.act(partial(self._push_all, unread.reports)):
+            unread.pushed()
+        return not unread.reports
+
+    @property
+    def _upcoming(self) -> CurrentBatch | SplitBatch | None:
+        """The first batch that was read, and is not done."""
+        return self._batches[0] if self._batches else None
 
     def _is_replayed_report(self, batch: Batch) -> bool:
         """Return whether a progress report applies: in a rewind, only those do that the task had passed."""
@@ -232,8 +278,28 @@ class TaskInputs(ABC):
         The same item is returned until `done` reports it as finished. It raises the errors of
         `LogReader.poll` and `BatchDecoder.decode`.
         """
+        self._is_unread_item = self._is_live = False
         self._redriven = None
-        self._is_live = False
+        is_released = self._unread.is_holding and self._upcoming is None and self.caught_up
+        item = None if is_released else await self._next_item()
+        if self._is_live or self._redriven is not None or not self._graph.spec.reads_progress:
+            return item
+        unread = self._unread
+        if (upcoming := self._upcoming) is not None:
+            if unread.needs_times(upcoming.batch) and not await unread.read_times(upcoming.batch):
+                self.live.begin_turn()
+                return None
+            unread.advance(upcoming.stream_offset)
+        elif self.caught_up:
+            unread.release()
+        if not unread.reports:
+            return item
+        self._is_unread_item = True
+        self._joined = []
+        push = partial(self._push_all, unread.reports, upcoming.batch.stored_ns if upcoming else 0)
+        return WorkItem([], action=push, needs_checkpoint=False)
+
+    async def _next_item(self) -> WorkItem | None:
         self._joined = []
         dead = self._graph.dead
         self._record_start()
@@ -322,6 +388,8 @@ class TaskInputs(ABC):
         if batch.is_progress:
             self._is_at_new_event = not self._is_replayed_report(batch)
             return None if self._is_at_new_event else item
+        if item.action is not None:
+            return item
         numbers = covered(rewind.passed, batch)
         events = list(takewhile(lambda event: event.seq in numbers, item.events))
         self._is_at_new_event = not events
@@ -454,6 +522,8 @@ class TaskInputs(ABC):
             if self._graph.task.late_events() > redriven.late_before:
                 self._graph.task.add_dead_letter(redriven.event, redriven.description, TOO_LATE)
             self._graph.dead.remove([redriven.letter])
+        elif self._is_unread_item:
+            self._unread.pushed()
         elif self._is_live:
             self.live.done(count)
         elif self._batches:
@@ -479,6 +549,7 @@ class TaskInputs(ABC):
 
     def _finish(self, current: CurrentBatch) -> None:
         self._batches.remove(current)
+        self._unread.record(current.batch)
         self.done_bytes += current.size_bytes
 
     def _account(self, batch: Batch, usable: int, unusable: int) -> None:
@@ -540,4 +611,5 @@ class TaskInputs(ABC):
 
     async def aclose(self) -> None:
         """Stop reading. Idempotent."""
+        self._unread.close()
         await self.reader.close()

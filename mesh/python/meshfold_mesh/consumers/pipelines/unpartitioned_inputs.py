@@ -132,9 +132,9 @@ class UnpartitionedInputs(TaskInputs):
             if await seeker.poll(log_reader):
                 self._seeker = None
                 if seeker.start is not None:
-                    self._batches.append(CurrentBatch(*seeker.start))
+                    self._add(*seeker.start)
         elif (batch := await log_reader.poll(join=self._may_join)) is not None:
-            self._batches.append(CurrentBatch(batch, stream_offset))
+            self._add(batch, stream_offset)
 
     async def _decode(self, current: CurrentBatch) -> None:
         batch = current.batch

@@ -76,6 +76,7 @@ class Proofs:
         self._starts = starts
         self._voters = voters
         self._writers: OrderedDict[bytes, Identity] = OrderedDict()
+        self._signers: dict[bytes, Identity] = {}
         self._attestations: OrderedDict[tuple[str, bytes], Attestation] = OrderedDict()
 
     def learn(self, writer: Writer) -> None:
@@ -147,6 +148,22 @@ class Proofs:
                     "role", f"{tag.hex()} did not own {address.short} when the entry was stored"
                 )
         return self._writers[tag]
+
+    async def voter(self, address: Address, tag: bytes) -> Identity:
+        """Return the identity of a current or former voter that has stored retirements. Waits for the voters.
+
+        :raises FrameRejected: with reason `role` if the tag is not that of one
+        :raises GrantDenied: if this node may not read the route
+        """
+        while tag not in self._signers:
+            proof = await self._try_search(address, tag, 0)
+            if proof.voter:
+                self._signers[tag] = Identity.parse(proof.voter)
+            elif proof.result == "pending":
+                await asyncio.sleep(PENDING_S)
+            else:
+                raise FrameRejected("role", f"{tag.hex()} reports retirements, but was never a voter")
+        return self._signers[tag]
 
     async def identity(self, address: Address, tag: bytes) -> Identity | None:
         """Return the identity of a current or former writer of a route. It raises the errors of `search`."""

@@ -54,8 +54,8 @@ class Vouchers:
         """
         return (await self._query(SITE_VOUCH, query)).voucher
 
-    async def open(self, query: OpenVoucher, stored_ns: int) -> dict[str, bytes]:
-        """Return the keys of a voucher by class, for an entry that was stored at a time.
+    async def open(self, query: OpenVoucher, stored_ns: int) -> VoucherKeys:
+        """Return the keys of a voucher, for an entry that was stored at a time.
 
         :raises FrameRejected: if it is invalid or not for this mirror, or its site had revoked it by then
         :raises GrantDenied: if this node may not read the mirror, or is the end of a link
@@ -68,7 +68,7 @@ class Vouchers:
         self._asked_ns.setdefault(query, max(stored_ns, time.time_ns()))
         if answer.revoked_ns is not None and stored_ns > answer.revoked_ns:
             raise FrameRejected("revoked", "the other site had revoked the producer, or removed the voter")
-        return answer.keys
+        return answer
 
     async def _query(self, call: Call[Q, T], query: Q) -> T:
         answer: T | None = self._answers.pop(query, None)

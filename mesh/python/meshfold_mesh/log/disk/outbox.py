@@ -16,16 +16,18 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from meshfold_core.errors import StoreUnavailable
+from meshfold_core.errors import FrameRejected, StoreUnavailable
 from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.local_rows import LocalRows, is_report
 from meshfold_mesh.log.disk.local_store import OutboxTotals
 from meshfold_mesh.log.disk.write_ahead_log import OpenRow, Row
-from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, pack
+from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, pack, unpack
+from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareResponse, Retention
+from meshfold_security import Header
 from meshfold_security.linked_frames import link_to
 
 __all__ = ("BrokerReceipt", "Outbox", "load_rows", "longest_age_s")
@@ -59,6 +61,8 @@ class _Progress(msgspec.Struct):
     receipts: list[BrokerReceipt] = []
     #: for when every row was evicted
     stamp: int = 0
+    #: a row, and `Outbox.position` after it
+    position: tuple[int, ProducerPosition] = (0, ProducerPosition())
 
 
 _PROGRESS: Final = Codec("outbox.progress", _Progress)
@@ -110,6 +114,8 @@ class Outbox:
         self._recent_bytes = 0
         #: the timestamp of the last events, of whichever run
         self.stamp = 0
+        #: the last event that this node has published on the route, if this is the outbox of those
+        self.position = ProducerPosition()
         #: the last version of an open row that is on disk
         self._synced: OpenRow | None = None
         #: for the next frame
@@ -164,9 +170,22 @@ class Outbox:
             self.last_batch, _ = await self.rows.store.last_events(self.rows.name)
         self.last = max(last, self.sent)
         self.last_at_start = self.last
+        if self.rows.is_shared:
+            self.position = await self._last_position()
         self.rows.reopen(self.last, is_empty=not self.size_bytes)
         self.is_open = True
         self.notify()
+
+    async def _last_position(self) -> ProducerPosition:
+        """The saved position can be older than the last row, whose time then bounds those of its events."""
+        saved_row, position = self._saved.position
+        number, at_ms = await self.rows.store.last_events(self.rows.name)
+        for row in await self.rows.store.rows(self.rows.name, number - 1, 1) if number > saved_row else ():
+            with contextlib.suppress(FrameRejected):
+                header = Header.parse(unpack(row.frames)[0])
+                time_ns = (at_ms + 1) * 10**6
+                return position.after(header.incarnation, header.first_seq + row.events - 1, time_ns, time_ns)
+        return position
 
     async def save(self, *, may_wait: bool = False) -> None:
         """Save the send progress. If it is lost, rows are merely sent again.
@@ -176,7 +195,9 @@ class Outbox:
         """
         key = f"outbox/{self.rows.name}"
         receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
-        progress = _Progress(self.declared, self.confirmed, receipts, self.stamp)
+        is_on_disk = self.written >= self.last_batch and self.position.seq
+        position = (self.last_batch, self.position) if is_on_disk else self._pending_save.position
+        progress = _Progress(self.declared, self.confirmed, receipts, self.stamp, position)
         is_little = self.confirmed - self._pending_save.confirmed <= UNSAVED_ROWS_MAX
         if may_wait and is_little and self.size_bytes and self.declared == self._saved.declared:
             if progress != self._pending_save:

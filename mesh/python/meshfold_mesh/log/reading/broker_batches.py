@@ -6,7 +6,8 @@ Old and new entries come from the same JetStream consumer, so there is no switch
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from meshfold_core.errors import FrameRejected
@@ -19,7 +20,7 @@ from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessag
 from meshfold_mesh.log.client.producer_groups import ProducerGroups, checked_batch
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.range_reader import RangeReader
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, group_in, is_progress
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, group_in, is_progress, is_retirement
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.coalescer import FrameCoalescer
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
@@ -27,7 +28,6 @@ from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame, StoredFrames
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.log.reading.site_frames import SiteFrames
-from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.store import FollowResponse
 from meshfold_security import Header, Opened
 
@@ -64,7 +64,7 @@ class BrokerBatches:
         sites: SiteFrames,
         groups: ProducerGroups,
         proofs: Proofs,
-        refusals: Refusals,
+        reject: Callable[[str, str], object],
         entries: EntryReader,
         routes: Sequence[Route[Any]],
         offset: ReaderOffset,
@@ -79,20 +79,23 @@ class BrokerBatches:
         self._opener = opener
         self._sites = sites
         self._groups = groups
-        self.reject = refusals.reject
+        self.reject = reject
         self._proofs = proofs
         self.entries = entries
-        self.deduplicator = Deduplicator(offset, refusals.reject, lasting=lasting)
-        self.deduplicator.records_writers = progress
+        self.deduplicator = Deduplicator(offset, reject, lasting=lasting)
+        self.deduplicator.gaps.keeps_states = progress
         self.missing = MissingEvents(offset, routes, reads_outboxes=reads_outboxes)
         self.deduplicator.awaits_refill = self.missing.awaits_refill
+        self.deduplicator.gaps.route_state = self.missing.state
+        #: the reports that precede the first entry of the current consumer
+        self._expired = deque[Batch]()
         self._lasting = lasting
         self._given = routes
         self._routes = RouteFinder(routes)
         #: those at the broker without placeholders
         self._singles = [route for route in routes if not (route.placeholders or route.local)]
         self._frames = StoredFrames(
-            entries, routes, self.deduplicator, refusals.reject, self.missing.count if lasting else None
+            entries, routes, self.deduplicator, reject, self.missing.count if lasting else None
         )
         #: The permission that this node needs for each route. It is fixed, so that losing a grant stops the
         #: reader.
@@ -112,7 +115,7 @@ class BrokerBatches:
     @property
     def caught_up(self) -> bool:
         """See `LogReader.caught_up`."""
-        return self._frames.caught_up
+        return self._frames.caught_up and not self._expired
 
     def lag(self) -> Lag:
         """See `LogReader.lag`."""
@@ -129,7 +132,7 @@ class BrokerBatches:
     @property
     def is_ready(self) -> bool:
         """Whether something has arrived for `poll`."""
-        return self._frames.is_ready
+        return self._frames.is_ready or bool(self._expired)
 
     def action_for(self, route: Route[Any]) -> Action:
         """Return the permission with which a route, or a match of one, is read."""
@@ -185,6 +188,8 @@ class BrokerBatches:
         :param wait: False takes only what has arrived
         """
         self._check_consumer()
+        if self._expired:
+            return self.deduplicator.gaps.add_expired(self._expired.popleft())
         if join and (joined := self._take_run()) is not None:
             return joined
         batch = await self._frames.poll(self._take, wait=wait)
@@ -233,6 +238,18 @@ class BrokerBatches:
                 self.missing.routes_in(following) if self.caught_up and not following.is_bypassed else ()
             ):
                 self.missing.reach(route)
+            if self.progress:
+                self._find_expired_writers(following)
+
+    def _find_expired_writers(self, following: FollowResponse) -> None:
+        deduplicator = self.deduplicator
+        reports = (
+            report
+            for route in self.missing.routes_in(following)
+            if (state := following.routes.get(route.address)) is not None and state.expired_writers
+            for report in deduplicator.gaps.expired_writers(route, state, deduplicator.own_tag)
+        )
+        self._expired = deque(sorted(reports, key=lambda report: report.stored_ns))
 
     async def _query(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
         state = await self._proofs.state(route.address, timeout_s, gap_after)
@@ -281,7 +298,7 @@ class BrokerBatches:
         )
         if opened is None:
             return None
-        if route.addr.site is not None:
+        if route.addr.site is not None and not is_retirement(opened.header):
             if (whole := self.deduplicator.whole(route, opened)) is not None:
                 self._frames.insert(self._sites.inside(frame, whole))
             return None
@@ -318,7 +335,11 @@ class BrokerBatches:
             self._sites.check_token(whole, crossing)
             if group := group_in(whole.meta):
                 whole = checked_batch(whole, crossing.voucher.groups.get(group))
-            batch = self.deduplicator.add(frame.entry, route, whole, crossing.voucher.description)
+            batch = self.deduplicator.add(
+                frame.entry, route, whole, crossing.voucher.description, has_overtaken=crossing.has_overtaken
+            )
+            if batch is not None and self.progress:
+                batch = self._sites.with_offline_max(batch)
             return self._explained(batch and self._sites.moved(batch, crossing))
         except FrameRejected as error:
             self.reject(error.reason, route.text)

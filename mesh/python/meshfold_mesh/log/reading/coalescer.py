@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from meshfold_core.errors import DecodeError, FrameRejected, KeyMissing
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.log.entry import constant_part
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import StoredFrame
 from meshfold_native import batch_times, join_batches, sampled_in_batch
@@ -101,9 +102,10 @@ class FrameCoalescer:
         batch = last.batch
         linked = self._opener.open_run(last.frame, last.opened.sender, frames)
         # What a stored frame has in front of its batch:
-        # the fencing token, the producer id and the schema's description.
+        # the fencing token, the producer id, the schema's description and the position.
         envelope = last.opened.meta[: len(last.opened.meta) - len(batch.meta)]
-        if not linked or not all(frame.meta.startswith(envelope) for frame in linked):
+        constant = constant_part(envelope)
+        if not linked or not all(frame.meta.startswith(constant) for frame in linked):
             return None
         sections = [(frame.meta[len(envelope) :], frame.payload, frame.n_events) for frame in linked]
         for index, (section, frame) in enumerate(zip(sections, frames, strict=False)):

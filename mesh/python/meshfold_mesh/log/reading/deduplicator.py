@@ -13,8 +13,9 @@ from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, is_retirement
 from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
+from meshfold_mesh.log.reading.gap_detector import GapDetector
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.frame import Flags
@@ -63,8 +64,7 @@ class Deduplicator:
         self._broker_reports: dict[bytes, int] = {}
         #: the tag of this node, if its outboxes are read
         self.own_tag = b""
-        #: whether it fills `ReaderOffset.writers`
-        self.records_writers = False
+        self.gaps = GapDetector(offset)
         #: Returns whether the store has lost events of a route. The time that evicted runs cover could
         #: include those, so none are evicted then.
         self.awaits_refill: Callable[[Route[Any]], bool] = lambda _: False
@@ -122,6 +122,7 @@ class Deduplicator:
         if header.schema_id not in (SNAPSHOT_SCHEMA, PROGRESS_SCHEMA):
             source = route.addr.tag + header.sender_tag + header.incarnation
             self.offset.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
+            self.gaps.skip(source[:16], "lost" if route.address in self.offset.first_keys else "before_start")
             self.unreadable += header.n_events
             self.offset.missed += header.n_events
             if self.on_unreadable is not None:
@@ -150,18 +151,25 @@ class Deduplicator:
         return None if whole is None else Opened(header, opened.sender, *whole)
 
     def add(
-        self, entry: StreamMessage, route: Route[Any], opened: Opened, description: bytes
+        self,
+        entry: StreamMessage,
+        route: Route[Any],
+        opened: Opened,
+        description: bytes,
+        *,
+        has_overtaken: bool = False,
     ) -> Batch | None:
         """Add a batch to the offset, and return it unless it was there.
 
         The caller has checked that its signer may use its producer group.
 
         :param description: of its schema, if that is known without the frame
+        :param has_overtaken: see `MirroredBatch`
         """
         header = opened.header
         sender = opened.header.sender_tag
         envelope, meta = EntryHeader.unwrap(opened.meta)
-        token, producer_id, inline = envelope
+        token, producer_id, inline, *_ = envelope
         ids = envelope.ids(header)
         first = header.first_seq
         last = header.first_seq + header.n_events - 1
@@ -183,13 +191,17 @@ class Deduplicator:
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
             return replace(batch, hlc=0)
-        if self.records_writers:
-            self._record_writer(route, ids[0], None if producer_id and producer_id.group else sender)
+        self.gaps.has_overtaken = has_overtaken
+        writer = b"" if producer_id and producer_id.group else sender
         if header.schema_id == PROGRESS_SCHEMA:
             report = replace(batch, first_seq=1)
             if route.addr.tag in self.offset.route_offsets and self.offset.has_passed(report):
                 return None
-            return None if sender == self.own_tag and self._is_copy(report) else report
+            if is_retirement(header):
+                return self.gaps.retirement(report, meta)
+            if sender == self.own_tag and self._is_copy(report):
+                return None
+            return self.gaps.check(report, envelope.position, writer)
         if producer_id is not None:
             times = self.offset.touch(route.addr.tag + TIMES + sender)
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
@@ -205,13 +217,9 @@ class Deduplicator:
         self.duplicates += known
         if known == header.n_events:
             return None
-        # A reader that began in the middle does not want the earlier events, even if they are stored again.
-        seen.add(1 if self.offset.since_ns and not highest else first, last)
-        seen.entry_seq = entry.seq
-        seen.is_skipped = False
         # A writer chooses its numbers, and the sum of all gaps must fit into the 64 bits of a checkpoint.
         missed = min(max(0, first - highest - 1), SEQ_GAP_MAX) if highest else 0
-        return replace(
+        batch = replace(
             batch,
             seen=known,
             missed=missed,
@@ -219,13 +227,12 @@ class Deduplicator:
             late=last < highest,
             is_recovered=last < highest and last not in self._unfinished.get(source, ()),
         )
-
-    def _record_writer(self, route: Route[Any], producer: bytes, node: bytes | None) -> None:
-        """:param node: None for the producer of a group, which outlives each of its members"""
-        if route.addr.site is not None:
-            self.offset.add_writer(route.address, producer, f"@{route.addr.variant}")
-        elif node is not None:
-            self.offset.add_writer(route.address, producer, node.hex())
+        batch = self.gaps.check(batch, envelope.position, writer)
+        # A reader that began in the middle does not want the earlier events, even if they are stored again.
+        seen.add(1 if self.offset.since_ns and not highest else first, last)
+        seen.entry_seq = entry.seq
+        seen.is_skipped = False
+        return batch
 
     def _is_copy(self, report: Batch) -> bool:
         """Record a progress report of this node. Return whether it has already come on the other path."""

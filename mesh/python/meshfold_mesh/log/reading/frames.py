@@ -37,6 +37,7 @@ class Crossing(NamedTuple):
     payloads: bool
     #: see `MirroredBatch`
     after_gap: bool
+    has_overtaken: bool
 
 
 class StoredFrame(NamedTuple):

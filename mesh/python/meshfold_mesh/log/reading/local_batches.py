@@ -369,6 +369,12 @@ class LocalBatches:
             offset.since_ns or offset.is_of_earlier_run(source, opened.header.hlc)
         ):
             return False
+        envelope = EntryHeader.unwrap(opened.meta)[0]
+        position = envelope.position if envelope.producer_id and envelope.producer_id.group else None
+        if seen is None and position is not None and position.incarnation:
+            return bool(position.seq) and not offset.has(
+                source[:16] + position.incarnation, position.seq, position.seq
+            )
         return opened.header.first_seq > (0 if seen is None else seen.last) + 1
 
     def _add(self, frames: list[StoredFrame], opened: Opened, description: bytes) -> Batch | None:

@@ -27,7 +27,6 @@ from meshfold_mesh.log.reading.broker_batches import BrokerBatches
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import TURN_FRAMES
 from meshfold_mesh.log.reading.local_batches import LocalBatches
-from meshfold_mesh.log.reading.retirements import Retirements
 from meshfold_mesh.protocol.store import FollowResponse, RouteState, StreamOffset
 
 __all__ = ("LogReader", "MergedBatches")
@@ -288,10 +287,7 @@ class MergedBatches:
 class LogReader:
     """Reads durable routes. `DurableLog.follow` returns one. One task at a time may use it."""
 
-    def __init__(
-        self, broker: BrokerBatches, merged: MergedBatches | None, retirements: Retirements | None
-    ) -> None:
-        self._retirements = retirements
+    def __init__(self, broker: BrokerBatches, merged: MergedBatches | None) -> None:
         self._broker = broker
         self._batches = merged or broker
         #: whether it also reads the outboxes of its node
@@ -387,13 +383,7 @@ class LogReader:
         :param join: a batch may have the events of several frames. Where it ends then differs from one reader
             to the next
         """
-        retirements = self._retirements
-        if retirements is not None and (report := await retirements.next()) is not None:
-            return report
-        batch = await self._batches.poll(join=join)
-        if retirements is not None and batch is not None:
-            retirements.record(batch)
-        return batch
+        return await self._batches.poll(join=join)
 
     def __aiter__(self) -> Self:
         return self

@@ -23,6 +23,8 @@ class MirroredBatch(NamedTuple):
     frames: list[bytes]
     #: Whether the sender dropped earlier events, none of which will still arrive.
     after_gap: bool
+    #: Whether earlier frames are still to arrive, as with `newest_first`.
+    has_overtaken: bool = False
 
 
 MIRRORED_BATCH: Final = Codec("log.mirrored_batch", MirroredBatch)

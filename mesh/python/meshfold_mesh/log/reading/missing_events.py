@@ -68,6 +68,10 @@ class MissingEvents:
             return self._unseen[route.address]
         return sum(count for text, count in self._unseen.items() if route.addr.covers(parse_address(text)))
 
+    def state(self, address: str) -> RouteState | None:
+        """Return what the voters have last said about a route."""
+        return self._states.get(address)
+
     def awaits_refill(self, route: Route[Any]) -> bool:
         """Return whether the voters have last reported lost events of a route."""
         state = self._states.get(route.address)
@@ -127,7 +131,10 @@ class MissingEvents:
                 del offset.passed[address]
                 offset.first_keys.pop(address, None)
                 offset.ahead.pop(address, None)
-                offset.writers.pop(address, None)
+                tag = parse_address(address).tag
+                offset.producers = {
+                    name: state for name, state in offset.producers.items() if name[:8] != tag
+                }
 
     def learn(self, route: Route[Any], state: RouteState) -> None:
         """Record the voters' current state of a route."""

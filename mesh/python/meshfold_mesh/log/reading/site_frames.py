@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -16,18 +16,21 @@ from meshfold_core.errors import DecodeError, FrameRejected
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.vouchers import Vouchers
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, is_for_reader
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, is_for_reader, is_retirement
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame
 from meshfold_mesh.log.reading.latest_table import SNAPSHOT_PART, SnapshotPart
 from meshfold_mesh.log.reading.mirrored import unwrap
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.protocol.retirements import VOTERS_GROUP
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.vouchers import OpenVoucher
-from meshfold_native import move_batch
+from meshfold_native import Report, move_batch
 from meshfold_security import Header, Opened
 
 __all__ = ("SiteFrames",)
+
+HOUR_NS: Final = 3600 * 10**9
 
 
 class SiteFrames:
@@ -37,6 +40,8 @@ class SiteFrames:
         self._directory = directory
         self._sealing = sealing
         self._vouchers = vouchers
+        #: by the name of a site: `offline_max` of its link
+        self._offline_max_ns: dict[str, int] = {}
 
     def inside(self, outer: StoredFrame, whole: Opened) -> list[StoredFrame]:
         """Return the original frames in a whole batch of a mirror.
@@ -48,7 +53,7 @@ class SiteFrames:
         address = outer.route.addr
         if voucher.address.site is not None or mirror_of(voucher.address, address.variant).addr != address:
             raise FrameRejected("route", "the voucher is about another route")
-        crossing = Crossing(voucher, whole.payload is not None, mirrored.after_gap)
+        crossing = Crossing(voucher, whole.payload is not None, mirrored.after_gap, mirrored.has_overtaken)
         return [outer._replace(data=frame, crossing=crossing) for frame in mirrored.frames]
 
     async def open(self, frame: StoredFrame, crossing: Crossing) -> Opened | None:
@@ -57,24 +62,38 @@ class SiteFrames:
         :raises FrameRejected: if it is not valid, or not from the site of its route
         :raises GrantDenied: the same as for `Vouchers.open`
         """
-        voucher, payloads, _ = crossing
+        voucher, payloads, *_ = crossing
         route = frame.route
-        if not is_for_reader(Header.parse(frame.data), payloads=payloads):
+        header = Header.parse(frame.data)
+        if not is_for_reader(header, payloads=payloads):
             return None
-        keys = await self._vouchers.open(
+        if is_retirement(header) != (VOTERS_GROUP in voucher.groups):
+            raise FrameRejected("role", "only a voter reports retirements, and it stores nothing else")
+        response = await self._vouchers.open(
             OpenVoucher(route.address, voucher.raw, payloads), frame.entry.time_ns
         )
+        self._offline_max_ns[route.addr.variant] = response.offline_max_ns
         opened = self._sealing.opener.open_stored(
             voucher.address,
             frame.data,
             voucher.producer,
-            route.secrecy,
+            "none" if is_retirement(header) else route.secrecy,
             payloads=payloads,
-            key_of=partial(voucher.key_of, keys),
+            key_of=partial(voucher.key_of, response.keys),
             form="d" if payloads else "m",
         )
         self._directory.record_foreign(voucher.producer, route.addr.variant)
         return opened
+
+    def with_offline_max(self, batch: Batch) -> Batch:
+        """Add how long results wait for its site to the first batch of a producer in each hour."""
+        if (
+            batch.states is None
+            or batch.states[0].stored_ns // HOUR_NS == batch.states[1].stored_ns // HOUR_NS
+        ):
+            return batch
+        content = Report().waits(self._offline_max_ns[batch.route.addr.variant]).encode()
+        return msgspec.structs.replace(batch, reports=((batch.producer, content),))
 
     @staticmethod
     def check_token(whole: Opened, crossing: Crossing) -> None:

@@ -21,12 +21,24 @@ from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.log.reading.seeker import Seeker, has_passed
+from meshfold_mesh.log.reading.unread_events import (
+    RouteReport,
+    UnreadEvents,
+    has_one_writer,
+    release_report,
+)
 from meshfold_mesh.log.subscriptions.incoming import DurableReader
 from meshfold_mesh.log.subscriptions.store_order import StoreOrder
 from meshfold_mesh.log.supersessions import KEEP_ORIGINS_NS
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
-from meshfold_native import keep_origins, limit_report, push_progress, runs_since, set_storage_time
+from meshfold_native import (
+    keep_origins,
+    limit_report,
+    runs_since,
+    set_storage_time,
+    wants_progress,
+)
 
 __all__ = ("GraphReader", "ReplayReader", "StreamReader")
 
@@ -95,9 +107,16 @@ class GraphReader(DurableReader):
 
         :raises SchemaMismatch: if the route does not read their schema
         """
-        if batch.is_progress:
+        if batch.has_reader_reports and self._reads_progress:
+            await self._push_reports(
+                batch, [RouteReport(batch.route, *report) for report in batch.reader_reports()]
+            )
+        if not batch.is_progress:
+            await self._take_events(batch)
+        elif batch.meta:
             await self._take_report(batch)
-            return
+
+    async def _take_events(self, batch: Batch) -> None:
         if batch.missed:
             self._drop(batch, batch.loss_reason, batch.missed)
         if batch.late:
@@ -123,18 +142,22 @@ class GraphReader(DurableReader):
 
     async def _take_report(self, report: Batch) -> None:
         """Deliver a progress report. The graph has processed the events before it."""
-        route = report.route
-        device = self.route.addr.device_of(route.addr) if self.route.placeholders else None
-        self._queues.route = route
         try:
-            async with self._delivering(report):
-                content = report.meta
-                if (since_ns := self._log.supersessions.superseded_ns(report)) < NEVER:
-                    content = limit_report(content, since_ns)
-                    keep_origins(self._graph, report.stored_ns + KEEP_ORIGINS_NS)
-                push_progress(self._graph, self.route, content, report.producer, route.tag, device)
+            content = report.meta
+            if (since_ns := self._log.supersessions.superseded_ns(report)) < NEVER:
+                content = limit_report(content, since_ns)
+                keep_origins(self._graph, report.stored_ns + KEEP_ORIGINS_NS)
+            await self._push_reports(report, [RouteReport(report.route, report.producer, content)])
         except DecodeError:
             self._refusals.reject("batch", self.route.text)
+
+    async def _push_reports(self, batch: Batch, reports: list[RouteReport]) -> None:
+        """Deliver reports at the time of a batch."""
+        if reports:
+            self._queues.route = batch.route
+            async with self._delivering(batch):
+                for report in reports:
+                    report.push(self._graph, self.route)
 
     def _selected(self, batch: Batch) -> list[tuple[int, int]]:
         """Return the ranges of indices whose events are neither before the position nor superseded."""
@@ -228,6 +251,8 @@ class ReplayReader(StreamReader):
     _reads_progress = True
     _order: StoreOrder
     _is_taking = False
+    _unread: UnreadEvents | None = None
+    _last: Batch | None = None
 
     def join(self, order: StoreOrder) -> None:
         """Take turns with the other readers of the graph. Call it before `start`."""
@@ -247,10 +272,43 @@ class ReplayReader(StreamReader):
     async def _take(self, batch: Batch) -> None:
         self._is_taking = True
         try:
+            if self._unread is None and (self._last is None or batch.is_refilled or batch.is_missing):
+                await self._read_times(batch)
+            self._last = batch
             await self._order.wait(self._has_more, batch.stored_ns)
             await super()._take(batch)
+            await self._release_results()
         finally:
             self._is_taking = False
+
+    async def _next(self, log_reader: LogReader) -> Batch | None:
+        if (batch := await super()._next(log_reader)) is None:
+            await self._release_results()
+        return batch
+
+    async def _read_times(self, batch: Batch) -> None:
+        """Hold back the results that depend on a batch, or on the stored events after it."""
+        reader = self._log_reader
+        assert reader is not None
+        is_in_order = has_one_writer([self.route], reader.route_states) and not batch.is_missing
+        if (is_in_order and not self._order.has_several) or not wants_progress(self._graph, self.route):
+            return
+        times = await self._log.stored_times([self.route], reader.offset.copy(), own=True)
+        times.add_first(batch)
+        self._unread = UnreadEvents([self.route], times)
+        await self._push_reports(batch, self._unread.first_reports)
+
+    async def _release_results(self) -> None:
+        unread = self._unread
+        reader = self._log_reader
+        if unread is None or reader is None or self._last is None:
+            return
+        unread.record(self._last)
+        reports = unread.advance(reader.offset.stream_offset)
+        if unread.is_over or reader.is_drained:
+            reports = [release_report(route) for route in unread.routes]
+            self._unread = None
+        await self._push_reports(self._last, reports)
 
     @contextlib.asynccontextmanager
     async def _delivering(self, batch: Batch, *, keep: bool = True) -> AsyncGenerator[None]:

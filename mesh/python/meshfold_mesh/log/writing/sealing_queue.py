@@ -41,13 +41,14 @@ class _JoinedBatch:
     meta: bytes
     payload: bytes
     mixed_sources: bool
+    time_max: int
 
 
 def with_origins(batch: Batch | _JoinedBatch, kind: Literal["key", "none"]) -> Sealable:
     """Return a batch in which each key is an origin, or whose events have none."""
     meta = set_batch_origins(batch.meta, kind)
     return _JoinedBatch(
-        batch.first_seq, batch.last_seq, batch.count, meta, batch.payload, batch.mixed_sources
+        batch.first_seq, batch.last_seq, batch.count, meta, batch.payload, batch.mixed_sources, batch.time_max
     )
 
 
@@ -122,25 +123,50 @@ class SealingQueue:
             self._open = batches[0]
         for part in batches:
             self._seal(part, stamp, rows, as_draft=as_draft)
+        if self._open is None and self.last_seq() > self.sealed_seq:
+            counters = self.tap.counters()
+            if counters.dropped and not counters.pending:
+                self._skip_to(self._before_seq + counters.offered, stamp)
         return sum(part.count for part in batches)
+
+    def _skip_to(self, seq: int, stamp: int) -> None:
+        """Advance the position past dropped events, so that readers find a gap."""
+        outbox = self._writer.outbox
+        now_ns = ((stamp >> 16) + 1) * 10**6
+        if (outbox.position.incarnation, outbox.position.seq) != (self._source[2], seq):
+            outbox.position = outbox.position.after(self._source[2], seq, now_ns, now_ns)
 
     def _join(self, first: Batch | _JoinedBatch, second: Batch) -> _JoinedBatch:
         sections = [(part.meta, part.payload, part.count) for part in (first, second)]
         meta, payload = join_batches(sections, self._source, first.first_seq)
         is_mixed = first.mixed_sources or second.mixed_sources
         return _JoinedBatch(
-            first.first_seq, second.last_seq, first.count + second.count, meta, payload, is_mixed
+            first.first_seq,
+            second.last_seq,
+            first.count + second.count,
+            meta,
+            payload,
+            is_mixed,
+            max(first.time_max, second.time_max),
         )
 
     def _seal(self, batch: Batch | _JoinedBatch, stamp: int, rows: list[Row], *, as_draft: bool) -> None:
         outbox = self._writer.outbox
+        incarnation = self._source[2]
+        if batch.first_seq - 1 > max(self.sealed_seq, self._before_seq):
+            self._skip_to(batch.first_seq - 1, stamp)
+        position = self._writer.position
+        envelope = EntryHeader(
+            self._envelope.token, position=position and position.before(incarnation, batch.first_seq)
+        )
         if batch is not self._open:
+            outbox.position = outbox.position.after(
+                incarnation, batch.last_seq, batch.time_max, (stamp >> 16) * 10**6
+            )
             self.sealed_seq = batch.last_seq
         sealed = with_origins(batch, "key") if self.origin == "key" else batch
         try:
-            frames = self._log.seal(
-                self._route, sealed, stamp, self._envelope, as_draft=as_draft, link=outbox.link
-            )
+            frames = self._log.seal(self._route, sealed, stamp, envelope, as_draft=as_draft, link=outbox.link)
         except TooLarge:
             self.too_large += batch.count
             return

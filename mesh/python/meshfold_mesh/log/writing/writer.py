@@ -21,6 +21,7 @@ from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, Sealable, pack, progress_batch
 from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.log.writing.indexer import Indexer
 from meshfold_mesh.log.writing.local_index import LocalIndex
 from meshfold_mesh.log.writing.sender import OutboxSender
@@ -119,6 +120,13 @@ class RouteWriter:
         self._committer.wake()
 
     @property
+    def position(self) -> ProducerPosition | None:
+        """The position that the next frame of this node states, if readers expect every event."""
+        position = self.outbox.position
+        is_unknown = not position.seq and self._me.context.temporary_state
+        return None if is_unknown or self._options.delivery == "latest" else position
+
+    @property
     def can_seal(self) -> bool:
         """Whether `seal` may be called."""
         return not self.outbox.is_full and not self.awaits_key
@@ -135,6 +143,8 @@ class RouteWriter:
         """
         outbox = self.outbox
         stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
+        if header.producer_id is None:
+            header = header._replace(position=self.position)
         as_draft = not self._log.may_seal(self.route, stamp)
         frames = self._log.seal(
             self.route, batch, stamp, header, schema_id, as_draft=as_draft, link=outbox.link
@@ -160,7 +170,9 @@ class RouteWriter:
         outbox = self.outbox
         stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
         batch = progress_batch(content)
-        frames = self._log.seal(self.route, batch, stamp, EntryHeader(), PROGRESS_SCHEMA, as_draft=True)
+        frames = self._log.seal(
+            self.route, batch, stamp, EntryHeader(position=self.position), PROGRESS_SCHEMA, as_draft=True
+        )
         outbox.rows.set_report(Row(outbox.rows.name, outbox.last, stamp >> 16, 0, pack(frames)))
 
     async def append(self, batch: Sealable, envelope: EntryHeader, schema_id: bytes) -> None:

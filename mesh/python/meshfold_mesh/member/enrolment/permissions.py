@@ -91,5 +91,5 @@ def permissions(
         # and then publish there, which would let it delete the stream.
         publish |= {subjects.inboxes, "$JS.FC.>"}
     if identity.tag in tags:
-        publish |= {"$JS.API.>", "$JS.ACK.>", subjects.every("sc")}
+        publish |= {"$JS.API.>", "$JS.ACK.>", subjects.every("s"), subjects.every("sc")}
     return Permissions(pub=tuple(sorted(publish)), sub=tuple(sorted(subscribe)))

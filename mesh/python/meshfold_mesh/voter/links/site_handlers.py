@@ -21,6 +21,7 @@ from meshfold_mesh.member.enrolment.link_grants import carries, selects
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.limits import SITE_VOTER_CHANGES
 from meshfold_mesh.protocol.links import LinkedSite, ReportRevocations, SignedRevocations, SiteQuery
+from meshfold_mesh.protocol.retirements import VOTERS_GROUP
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VoucherKeys, VouchRequest, VouchResponse
@@ -113,14 +114,19 @@ class SiteHandlers:
         if unpack_vector(query.key_epochs) > store.record.epochs.timeline(address.tokens)[-1][1]:
             raise FrameRejected("epoch", "that key epoch has not been announced")
         route = self._catalog.route(address.text)
-        writer = self._catalog.writer(address.text, query.producer)
+        is_voter = (VOTERS_GROUP, True) in query.groups
+        writer = (
+            self._catalog.voter(query.producer)
+            if is_voter
+            else self._catalog.writer(address.text, query.producer)
+        )
         if route is None or writer is None:
             raise FrameRejected("role", "that node never owned the route")
         record = self._catalog.groups(address.text, query.producer)
         joined = {membership.group for membership in (record.memberships if record else ())}
         return Voucher.write(
             self._control.authority.issuer,
-            store.tree,
+            None if is_voter else store.tree,
             address,
             writer.identity,
             query.key_epochs,
@@ -128,7 +134,9 @@ class SiteHandlers:
             voters_pub=self._registry.voters_pub(recipient),
             mirror=mirror_of(address, recipient.our_name).addr,
             description=description_of(query.schema_id, route.schemas),
-            groups={group: is_member for group, is_member in query.groups if group in joined},
+            groups={VOTERS_GROUP: True}
+            if is_voter
+            else {group: is_member for group, is_member in query.groups if group in joined},
         )
 
     async def open(self, sender: Identity, query: OpenVoucher) -> VoucherKeys:
@@ -159,7 +167,20 @@ class SiteHandlers:
         times_ns = [at_ns for epochs, at_ns in revoked if voucher.vector < epochs]
         removed_ns = self._registry.removed_ns(voucher.fingerprint, voucher.issuer)
         revoked_ns = min(filter(None, (*times_ns, removed_ns)), default=None)
-        return VoucherKeys({key_class: keys[key_class] for key_class in wanted}, revoked_ns=revoked_ns)
+        return VoucherKeys(
+            {key_class: keys[key_class] for key_class in wanted},
+            revoked_ns=revoked_ns,
+            offline_max_ns=self._offline_max_ns(mirror.variant),
+        )
+
+    def _offline_max_ns(self, name: str) -> int:
+        rules = self._control.rules.current
+        site = self._registry.site(name)
+        tables = [
+            site and rules.link_to(name, site.link),
+            *(table for table in rules.links if name in table.origins),
+        ]
+        return int(max((table.offline_max_s for table in tables if table), default=0) * 10**9)
 
     def _fingerprints(self, name: str) -> set[str]:
         """Return the fingerprints of the meshes that have, or once had, this site name."""

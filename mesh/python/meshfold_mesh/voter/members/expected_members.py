@@ -14,12 +14,12 @@ from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.state.member_registry import EXPECTED
 from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
 from meshfold_security import Identity
 
 __all__ = ("ExpectedMembers",)
 
-PREFIX: Final = "expected/"
 #: After a voter has started, every connected member is heard within this time.
 RETURN_S: Final = 2 * HEARTBEAT_S
 
@@ -59,13 +59,13 @@ class ExpectedMembers:
         present = {node.tag for node in directory.present() if not node.name.startswith(OPERATOR)}
         silent = {tag for tag in recorded - present if not ((last := directory.last(tag)) and last.closing)}
         for tag in sorted(recorded - present - {node.tag for node in self._members(silent)}):
-            await log.delete(PREFIX + tag.hex())
+            await log.delete(EXPECTED + tag.hex())
         for tag in sorted(present - recorded):
-            await log.put(PREFIX + tag.hex(), b"")
+            await log.put(EXPECTED + tag.hex(), b"")
 
     def _tags(self) -> set[bytes]:
         keys = self._control.log.state.values
-        return {bytes.fromhex(key.removeprefix(PREFIX)) for key in keys if key.startswith(PREFIX)}
+        return {bytes.fromhex(key.removeprefix(EXPECTED)) for key in keys if key.startswith(EXPECTED)}
 
     def _members(self, tags: set[bytes]) -> Iterator[Identity]:
         """Yield the identities of those that are still members."""

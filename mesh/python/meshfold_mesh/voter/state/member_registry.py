@@ -15,7 +15,17 @@ from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_security import Identity
 
-__all__ = ("GATEWAYS", "LEVELS", "LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
+__all__ = (
+    "EXPECTED",
+    "GATEWAYS",
+    "LEVELS",
+    "LIVES",
+    "PREFIX",
+    "RESTORED",
+    "RETIRED",
+    "SEEN",
+    "MemberRegistry",
+)
 
 PREFIX: Final = "member/"
 #: The prefix of the log keys that mark retired nodes that the policy no longer lists. It is followed by the
@@ -29,6 +39,8 @@ RESTORED: Final = "restored/"
 SEEN: Final = "seen/"
 #: The same for the newest format level that it can read, unless that is the first level.
 LEVELS: Final = "level/"
+#: The same for the mark that it has not stopped cleanly since it was last seen.
+EXPECTED: Final = "expected/"
 #: The prefix of the state of each member's gateway.
 GATEWAYS: Final = "gateway/"
 #: The prefix of the log keys that mark removed members. It is followed by `NAME/TAG`.

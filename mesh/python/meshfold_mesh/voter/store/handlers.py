@@ -24,6 +24,7 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.enrolment.link_grants import carried, carries
+from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
@@ -37,7 +38,6 @@ from meshfold_mesh.protocol.purge import (
     TombstoneQuery,
     TombstoneResponse,
 )
-from meshfold_mesh.protocol.retirements import DURABLE_RETIRED, RetiredQuery, RetiredWriters
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_CHECK,
@@ -91,13 +91,15 @@ from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
 from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
 from meshfold_mesh.voter.store.declaration_handlers import DeclarationHandlers
-from meshfold_mesh.voter.store.group_members import GRACE_NS, GroupMembers
+from meshfold_mesh.voter.store.expired_writers import ExpiredWriters
+from meshfold_mesh.voter.store.group_members import GroupMembers
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
 from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.losses import StoreLosses
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.retention_check import check_retention
+from meshfold_mesh.voter.store.retirements import RetirementWriter
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.schemas import description_of, has_room_for
 from meshfold_mesh.voter.store.scrubber import Scrubber
@@ -142,6 +144,7 @@ class StoreHandlers:
         *,
         me: ThisNode,
         trust: MeshTrust,
+        sealing: Sealing,
         connection: BrokerConnection,
         diagnostics: Diagnostics,
         handlers: Handlers,
@@ -158,7 +161,13 @@ class StoreHandlers:
         self._quotas = RecordQuotas(log, rules, me.budgets)
         self._request_work = RequestWork(me, trust)
         self._declaring = FairSemaphore(DECLARING_MAX, slots_per_party=2)
-        self._stored = StoredRoutes(self._catalog, self._usage, self._counted_seq, self._request_work)
+        self._stored = StoredRoutes(
+            self._catalog,
+            self._usage,
+            self._counted_seq,
+            self._request_work,
+            ExpiredWriters(trust, self._catalog),
+        )
         self._supersessions = SupersessionRecords(log, self._stored.expired_ns)
         self._stream = StoreStream(me, connection)
         self.backlog_times = BacklogTimes(self._catalog, self._stream, self._stored)
@@ -171,6 +180,7 @@ class StoreHandlers:
             catalog=self._catalog,
             stream=self._stream,
             revocations=self._revocations,
+            retirements=RetirementWriter(me, trust, sealing, self._catalog, self._stream, self._revocations),
         )
         self.losses = StoreLosses(self._catalog, self._monitor, self._usage)
         self._scrubber = Scrubber(me, connection, diagnostics.problems, self._monitor, self._stream)
@@ -194,7 +204,6 @@ class StoreHandlers:
         handlers.serve(DURABLE_CHUNK, self.chunk)
         handlers.serve(DURABLE_PROVE, self.prove)
         handlers.serve(DURABLE_STATE, self.state)
-        handlers.serve(DURABLE_RETIRED, self.retired)
         handlers.serve(DURABLE_SCHEMA, self.schema)
         handlers.serve(DURABLE_ROUTES, self.routes)
         handlers.serve(DURABLE_LOCATE, self.locate)
@@ -568,6 +577,8 @@ class StoreHandlers:
         await self._catalog.lead()
         ledger = await self._monitor.ledger()
         writer = self._catalog.writer(address.text, query.producer)
+        if not query.seq and (voter := self._catalog.voter(query.producer)) is not None:
+            return Proof("none", writer, voter=voter.identity)
         if writer is None:
             return Proof("none")
         identity = Identity.parse(writer.identity)
@@ -661,22 +672,6 @@ class StoreHandlers:
         await self._catalog.lead()
         is_declared = self._catalog.route(address) is not None
         return TombstoneResponse(self._catalog.tombstone(address, sender.tag), is_declared)
-
-    async def retired(self, sender: Identity, query: RetiredQuery) -> RetiredWriters:
-        """Handle `durable_retired`."""
-        require_action(self._trust.book, sender, Action.META_READ, "see which writers were retired")
-        sites = {name: self._catalog.removed_ms(name[1:]) for name in query.writers if name.startswith("@")}
-        times_ms = {name: ms for name, ms in sites.items() if ms} | self._revocations.retired_ms(
-            set(query.writers)
-        )
-        if not times_ms or (head := self._catalog.head()) is None:
-            return RetiredWriters()
-        now_ns = (await self._stream.info(head.stream)).now_ns
-        # Whole seconds, so that each response names the same time.
-        ahead_ns = round(now_ns - self._me.clock.now_ms() * 10**6, -9)
-        return RetiredWriters(
-            {name: ms * 10**6 + ahead_ns + GRACE_NS for name, ms in times_ms.items()}, now_ns
-        )
 
     async def store(self, sender: Identity, query: Empty) -> StoreSummary:
         """Handle `durable_store`: the stream's settings and size."""

@@ -17,7 +17,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, ticket_for
+from meshfold_mesh.log.entry import LABEL_HEADER, PROGRESS_SCHEMA, REFILL_HEADER, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -199,6 +199,14 @@ class Ledger:
         parsed, entries_subject = self._addresses[address]
         if kind == "s" and message.subject != entries_subject:
             return False
+        if kind == "s" and self._is_retirement(label):
+            return self._add(address, kind, message, label)
+        return await self._count_of_writer(parsed, kind, message, label)
+
+    async def _count_of_writer(
+        self, parsed: Address, kind: str, message: StreamMessage, label: EntryLabel
+    ) -> bool:
+        address = parsed.text
         key = (parsed, label.writer)
         is_rejected_copy = self._owners.is_rejected_copy(label)
         owned = not is_rejected_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
@@ -219,6 +227,11 @@ class Ledger:
             return False
         self._held.hold(key, message, label, self._place())
         return True
+
+    def _is_retirement(self, label: EntryLabel) -> bool:
+        """Whether an entry is a voter's report, and not from an outbox. It needs no attestation or quota."""
+        is_report = label.rows is None and not label.events and PROGRESS_SCHEMA.startswith(label.schema_tag)
+        return is_report and label.writer in self.attester.signers
 
     def _has_room(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
         """Whether a message is counted already, or its writer's quota admits it."""
@@ -263,6 +276,10 @@ class Ledger:
         retention = self.routes[address].retention
         events = label.events if kind == "s" else None
         payer = _attested_writer(message, label) if kind == "sc" else label.writer
+        if kind == "s" and self._is_retirement(label):
+            payer = next(reversed(usage.retired), payer)
+        elif kind == "s":
+            usage.last_entries[label.writer] = message.stream_offset
         self._usages.add(address, payer, message.stream_offset, _size_of(message) + more_bytes, events)
         if kind == "s" and label.rows is not None:
             usage.record_rows(label.writer, label.rows, is_latest=self.routes[address].delivery == "latest")

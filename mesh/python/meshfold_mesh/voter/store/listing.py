@@ -15,7 +15,8 @@ from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import ListedRoute, ListRoutes, RouteLayout, RoutePage, RouteState
 from meshfold_mesh.rpc.request_work import RequestWork
-from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog
+from meshfold_mesh.voter.store.expired_writers import ExpiredWriters
+from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity
 
@@ -44,6 +45,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         lost_events=usage.lost_events,
         is_incomplete=usage.recorded.is_incomplete,
         expired_ns=usage.expired_ns,
+        writers=len(usage.last_entries),
     )
 
 
@@ -60,7 +62,9 @@ class StoredRoutes:
         usage: Callable[[str], RouteUsage],
         counted_seq: Callable[[], int],
         request_work: RequestWork,
+        expired_writers: ExpiredWriters,
     ) -> None:
+        self._expired_writers = expired_writers
         self._request_work = request_work
         self._catalog = catalog
         self._usage = usage
@@ -147,7 +151,11 @@ class StoredRoutes:
         state = _state(record, usage)
         if is_mirror(address):
             state = structs.replace(state, is_incomplete=usage.lacks_expected)
-        return structs.replace(state, layout=self._layout(usage) if layout else None)
+        return structs.replace(
+            state,
+            layout=self._layout(usage) if layout else None,
+            expired_writers=[] if is_compacted(address, record) else self._expired_writers.of(address, usage),
+        )
 
     def _layout(self, usage: RouteUsage) -> RouteLayout:
         head = self._catalog.head()

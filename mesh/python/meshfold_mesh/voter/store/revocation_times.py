@@ -8,7 +8,6 @@ control log. If it stops before doing so, the next leader saves it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import NotLeader
@@ -16,7 +15,6 @@ from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.policy.policy_rules import ENDED_MS
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_security import GrantStore
-from meshfold_security.keys import tag_of
 
 __all__ = ("RevocationTimes",)
 
@@ -34,8 +32,6 @@ class RevocationTimes:
         #: when this voter first saw each revocation of the policy
         self._seen_ms: dict[bytes, int] = {}
         self._due = asyncio.Event()
-        #: the tag that each revoked item has if it is a key
-        self._tags: dict[bytes, str] = {}
 
     def notice(self) -> None:
         """Date the new revocations of the policy, and save them soon."""
@@ -50,12 +46,6 @@ class RevocationTimes:
         if item in self._book.policy.revoked and item not in self._seen_ms:
             self.notice()
         return self._seen_ms.get(item)
-
-    def retired_ms(self, tags: Container[str]) -> dict[str, int]:
-        """Return when the keys with these tags in hex were revoked, if the policy lists them."""
-        if self._tags.keys() != (revoked := self._book.policy.revoked):
-            self._tags = {item: tag_of(item).hex() for item in revoked}
-        return {tag: self.revoked_ms(item) or 0 for item, tag in self._tags.items() if tag in tags}
 
     def start(self, scope: Scope) -> None:
         """Save what was noticed from now on."""

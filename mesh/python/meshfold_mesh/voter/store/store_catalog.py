@@ -10,6 +10,7 @@
 | `superseded/ADDRESS` | see `SupersessionRecords` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `signer/KEY` | a voter that has signed attestations |
+| `voter/TAG` | a voter that has stored retirements |
 | `revoked/ITEM` | when a link of a grant or a key was revoked |
 """
 
@@ -32,7 +33,9 @@ from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareRoute, Retention, StreamOffset, Writer
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
+from meshfold_mesh.voter.state.link_registry import PREFIX as LINKS
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
+from meshfold_mesh.voter.state.member_registry import EXPECTED
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
@@ -241,6 +244,26 @@ class StoreCatalog:
         self._observe_durable(update)
         return addresses
 
+    @cached_property
+    def task_producers(self) -> dict[tuple[str, bytes], list[bytes]]:
+        """The producers of tasks without failover, by node id and output tag, updated like `index`."""
+        producers: dict[tuple[str, bytes], list[bytes]] = {}
+
+        def update(key: str, value: bytes, times: int) -> None:
+            task = TASK_RECORD.decode(value)
+            for tag in () if task.token or task.is_removed else task.progress.outputs:
+                known = producers.setdefault((task.node_id, tag), [])
+                (known.append if times > 0 else known.remove)(task.producer)
+                if not known:
+                    del producers[task.node_id, tag]
+
+        self._log.state.observe(f"{PREFIX}consumer/", update)
+        return producers
+
+    def observe_sites(self, on_change: Callable[[], None]) -> None:
+        """Call a function whenever the record of a linked site changes."""
+        self._log.state.observe(f"{LINKS}site/", lambda *_: on_change())
+
     def _observe_durable(self, count: Callable[[str, int], None]) -> None:
         def update(key: str, value: bytes, times: int) -> None:
             if ROUTE_RECORD.decode(value).delivery != LIVE:
@@ -331,6 +354,14 @@ class StoreCatalog:
         """The public keys of all voters that have signed attestations, also of former ones."""
         return set(self._all("signer/", _SIGNER).values())
 
+    def voter(self, tag: bytes) -> Writer | None:
+        """A current or former voter that has stored retirements."""
+        return self._get(f"voter/{tag.hex()}", WRITER_RECORD)
+
+    def is_expected(self, tag: bytes) -> bool:
+        """Whether a member has not stopped cleanly since it was last seen."""
+        return EXPECTED + tag.hex() in self._log.state.values
+
     def revoked_ms(self, item: bytes) -> int | None:
         """When a link or a key was revoked, if that was saved."""
         return self._get(f"revoked/{item.hex()}", _REVOKED_MS)
@@ -410,6 +441,10 @@ class StoreCatalog:
     async def put_signer(self, node_pub: bytes) -> None:
         """Save that a voter signs attestations."""
         await self._put(f"signer/{node_pub.hex()}", _SIGNER.encode(node_pub))
+
+    async def put_voter(self, voter: Identity) -> None:
+        """Save that a voter stores retirements."""
+        await self._put(f"voter/{voter.tag.hex()}", WRITER_RECORD.encode(Writer(voter.raw, [])))
 
     async def remove(self, address: str) -> None:
         """Remove all records of a route. Removing a changelog also removes its task's record."""

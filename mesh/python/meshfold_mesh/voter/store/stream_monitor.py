@@ -25,6 +25,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.retirements import RetirementWriter
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
@@ -65,8 +66,10 @@ class StreamMonitor:
         catalog: StoreCatalog,
         stream: StoreStream,
         revocations: RevocationTimes,
+        retirements: RetirementWriter,
     ) -> None:
         self._me = me
+        self._retirements = retirements
         self._trust = trust
         self._connection = connection
         self._diagnostics = diagnostics
@@ -275,6 +278,7 @@ class StreamMonitor:
                 if check or self.is_save_due:
                     self.is_save_due = False
                     await ledger.save()
+                await self._retirements.store_due(ledger)
             self._diagnostics.problems.clear(PROBLEM)
         except MeshfoldError as error:
             # Keep counting, because in a full store that finds what can be removed.

@@ -88,6 +88,10 @@ class RouteUsage(msgspec.Struct):
     expected_events: int = 0
     #: by the two tokens of a subject before the address: a range that contains its unpurged messages
     subjects: dict[str, SeqRange] = {}
+    #: by writer, even if the entry has expired
+    last_entries: dict[bytes, StreamOffset] = {}
+    #: by writer: when it was retired, and when that was last stored in this generation, in ms
+    retired: dict[bytes, tuple[int, int]] = {}
 
     @property
     def lacks_expected(self) -> bool:
@@ -104,6 +108,8 @@ class RouteUsage(msgspec.Struct):
             mark=self.mark,
             schemas=schemas,
             recorded=self.recorded,
+            last_entries={tag: last for tag, last in self.last_entries.items() if tag not in self.extents},
+            retired={tag: (retired_ms, 0) for tag, (retired_ms, _) in self.retired.items()},
             expired_ns=self.expired_ns,
             expected_events=max(self.events, self.expected_events - self.expired_events),
         )

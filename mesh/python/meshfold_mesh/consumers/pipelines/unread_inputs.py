@@ -1,0 +1,136 @@
+"""`UnreadInputs`: decides when a task reads the times of its stored input first. See `UnreadEvents`.
+
+That happens for a new task or input, in a rewind, at refilled events, and at a gap that may be filled later.
+The graph saves what it holds back, so a run that ends in between is continued by the next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.log import LogReader, ReaderOffset
+from meshfold_mesh.log.reading.unread_events import (
+    RouteReport,
+    StoredTimes,
+    UnreadEvents,
+    has_one_writer,
+    release_report,
+)
+from meshfold_mesh.protocol.store import StreamOffset
+
+__all__ = ("UnreadInputs",)
+
+#: Seconds after which the live inputs and the commands get a turn while the times are read.
+TURN_S: Final = 0.05
+
+
+class UnreadInputs:
+    """The unread input of one run.
+
+    :param offset: returns the offset of the task
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        graph: TaskGraph,
+        reader: LogReader | PartitionReader,
+        offset: Callable[[], ReaderOffset],
+    ) -> None:
+        self._context = context
+        self._graph = graph
+        self._reader = reader
+        self._offset = offset
+        self._is_due = graph.head.is_replaying or graph.rewind is not None
+        self._reading: asyncio.Task[StoredTimes] | None = None
+        self._events: UnreadEvents | None = None
+        #: when the batch was stored at which the times were last read
+        self._read_at_ns = -1
+        #: what the graph has to get before anything else. Call `pushed` afterwards
+        self.reports: list[RouteReport] = []
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether results wait for unread input."""
+        return self._events is not None
+
+    def needs_times(self, batch: Batch) -> bool:
+        """Return whether `read_times` has to succeed before the next batch."""
+        if (batch.is_refilled or batch.is_missing) and self._events is None:
+            self._is_due |= batch.stored_ns != self._read_at_ns
+        return self._is_due
+
+    async def read_times(self, batch: Batch) -> bool:
+        """Continue to read them. Return whether that is done. It is safe to cancel."""
+        graph = self._graph
+        reader = self._reader
+        inputs = graph.spec.inputs
+        if self._reading is None:
+            is_in_order = has_one_writer(inputs, reader.route_states) and not (
+                batch.is_missing or graph.head.held
+            )
+            if is_in_order and graph.rewind is None:
+                self._is_due = graph.head.is_replaying = False
+                return True
+            offset = self._offset().copy()
+            if isinstance(reader, PartitionReader):
+                self._reading = reader.stored_times(offset)
+            else:
+                reading = self._context.log.stored_times(inputs, offset, own=reader.reads_outboxes)
+                self._reading = self._context.scope.spawn("reading the times of the input", reading)
+        await asyncio.wait([self._reading], timeout=TURN_S)
+        if not self._reading.done():
+            return False
+        self._events = UnreadEvents(inputs, self._reading.result())
+        self._reading = None
+        self._is_due = False
+        self._read_at_ns = batch.stored_ns
+        held = set(self._events.routes)
+        self.reports = self._events.first_reports + [old for old in self._releases() if old.route not in held]
+        return True
+
+    def _releases(self) -> list[RouteReport]:
+        finder = RouteFinder(self._graph.spec.inputs)
+        return [
+            release_report(route) for route in map(finder.get, self._graph.head.held) if route is not None
+        ]
+
+    def record(self, batch: Batch) -> None:
+        """Record that a batch is done."""
+        if self._events is not None:
+            self._events.record(batch)
+
+    def advance(self, done: StreamOffset) -> None:
+        """Record that the entries up to one are done."""
+        if self._events is not None and not self.reports:
+            self.reports = self._events.advance(done)
+            if self._events.is_over:
+                self.release()
+
+    def release(self) -> None:
+        """Record that nothing is left to read."""
+        if self._events is not None or self._is_due:
+            self._events = None
+            self._is_due = False
+            self.reports = self._releases()
+            if not self.reports:
+                self.pushed()
+
+    def pushed(self) -> None:
+        """Record that the graph has got `reports`."""
+        head = self._graph.head
+        self.reports = []
+        head.is_replaying = self._events is not None
+        head.held = [] if self._events is None else [route.address for route in self._events.routes]
+
+    def close(self) -> None:
+        """Stop reading, unless other partitions share that."""
+        if self._reading is not None and isinstance(self._reader, LogReader):
+            self._reading.cancel()

@@ -1,0 +1,36 @@
+"""`ProducerState`: how far a reader of progress reports has followed one producer of a durable route."""
+
+from __future__ import annotations
+
+import msgspec
+
+__all__ = ("ProducerState", "UnfilledGap")
+
+
+class UnfilledGap(msgspec.Struct, array_like=True, frozen=True):
+    """A gap whose events may still arrive."""
+
+    #: the timestamp of the frame that has revealed it
+    hlc: int
+    cause: str
+    until_ns: int
+    #: the incarnation and the last number of each range of missing events
+    ends: tuple[tuple[bytes, int], ...]
+    #: the time of storage until which results wait for them; 0 if they do not
+    awaited_until_ns: int = 0
+
+
+class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The state after a frame. The defaults describe a producer of which no frame was read."""
+
+    #: the tag of the node with whose retirement it ends; empty for a producer group
+    writer: bytes = b""
+    #: its last event that was read, or found missing
+    incarnation: bytes = b""
+    seq: int = 0
+    #: the timestamp of that frame, and when it was stored
+    hlc: int = 0
+    stored_ns: int = 0
+    gaps: tuple[UnfilledGap, ...] = ()
+    #: the cause of a gap before its next frame, if the reader has passed events without returning them
+    skipped: str = ""

@@ -1,0 +1,247 @@
+"""`GapDetector`: compares the position that each frame states with the events that a reader has.
+
+It need not know why events are missing. The cause only decides whether results wait for them, and whether the
+gap is reported. This module uses no network and no clock.
+
+A reader of progress reports keeps a `ProducerState` for each producer, so that it finds a gap once, and
+notices when it is filled. Other readers need only the sequence numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from meshfold_core.model.route import Route
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.position import CLOCK_SKEW_NS, NO_INCARNATION, ProducerPosition
+from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE
+from meshfold_mesh.protocol.store import RouteState
+from meshfold_native import Gap, Report
+
+__all__ = ("REFILL_NS", "GapDetector")
+
+#: Results wait for missing events until their producer stores a newer frame this much later. By then it has
+#: learned of the loss, and has stored again what its outbox has.
+REFILL_NS: Final = 120 * 10**9
+#: The gaps of a producer that can still be filled, and the ranges of missing events in each.
+GAPS_MAX: Final = 16
+ENDS_MAX: Final = 64
+#: A producer that has been writing for this long has a position on its disk, even if it is killed.
+SYNCED_MS: Final = 5000
+
+_UNKNOWN: Final = ProducerState()
+#: An incarnation and a sequence number.
+_Event = tuple[bytes, int]
+
+
+def _gap(known: UnfilledGap, *, is_filled: bool = False) -> Gap:
+    return Gap(known.cause, None, known.until_ns, id=known.hlc, is_filled=is_filled)
+
+
+def _is_awaited(gaps: tuple[UnfilledGap, ...]) -> bool:
+    return any(gap.awaited_until_ns for gap in gaps)
+
+
+class GapDetector:
+    """The gaps of one reader."""
+
+    def __init__(self, offset: ReaderOffset) -> None:
+        self._offset = offset
+        #: whether it fills `ReaderOffset.producers`
+        self.keeps_states = False
+        #: returns what the voters have last said about the route with an address
+        self.route_state: Callable[[str], RouteState | None] = lambda _: None
+        #: whether the current frame has overtaken earlier ones on a link
+        self.has_overtaken = False
+
+    def check(self, batch: Batch, position: ProducerPosition | None, writer: bytes) -> Batch:
+        """Return a new batch or a report with its gaps. Call it before its numbers are added to the offset.
+
+        :param writer: see `ProducerState`
+        """
+        offset = self._offset
+        name = batch.route.addr.tag + batch.producer
+        before = offset.producers.get(name, _UNKNOWN)
+        previous = batch.incarnation, batch.first_seq - 1
+        if position is not None and position.incarnation:
+            previous = position.incarnation, position.seq
+        if not batch.count and (position is None or batch.hlc <= before.hlc):
+            # It states no position, or is a repetition.
+            if before is _UNKNOWN and self.keeps_states:
+                offset.set_producer(name, ProducerState(writer))
+            return batch
+        gaps = before.gaps
+        is_late = False
+        if previous != (before.incarnation, before.seq) or gaps or before.skipped:
+            batch, gaps, is_late = self._compare(batch, position, previous, before)
+        if not self.keeps_states:
+            if before.skipped:
+                del offset.producers[name]
+            return batch
+        if is_late:
+            after = replace(before, gaps=gaps)
+        else:
+            last = (batch.incarnation, batch.last_seq) if batch.count else previous
+            after = ProducerState(writer, *last, batch.hlc, batch.stored_ns, gaps)
+        offset.set_producer(name, after)
+        return replace(batch, states=(before, after))
+
+    def _compare(
+        self, batch: Batch, position: ProducerPosition | None, previous: _Event, before: ProducerState
+    ) -> tuple[Batch, tuple[UnfilledGap, ...], bool]:
+        """Return the batch with its gaps, the unfilled gaps, and whether newer events have preceded it."""
+        source = batch.route.addr.tag + batch.producer + previous[0]
+        is_lacking = bool(previous[1]) and not (
+            batch.seen or self._offset.has(source, previous[1], previous[1])
+        )
+        index = next((index for index, gap in enumerate(before.gaps) if _is_inside(batch, gap)), None)
+        if index is not None:
+            gaps, changes = _fill(before.gaps, index, batch, previous if is_lacking else None)
+        elif batch.late:
+            return batch, before.gaps, True
+        else:
+            gaps = tuple(self._after_waiting(gap, batch) for gap in before.gaps if gap.ends)
+            # After a crash, the broker can have more than the producer's disk.
+            is_lacking &= not (previous[0] == before.incarnation and previous[1] <= before.seq)
+            # Without a position, a run can begin with any number.
+            is_lacking &= position is not None or batch.missed > 0
+            found = self._find(batch, position, previous if is_lacking else None, before)
+            changes = () if found is None else (_gap(found),)
+            if found is not None and found.ends:
+                gaps = (*gaps[1 - GAPS_MAX :], found)
+        if self.keeps_states and _is_awaited(gaps) != _is_awaited(before.gaps):
+            batch = replace(batch, is_missing=_is_awaited(gaps))
+        return replace(batch, gaps=changes) if changes else batch, gaps, index is not None
+
+    def _after_waiting(self, gap: UnfilledGap, batch: Batch) -> UnfilledGap:
+        is_over = 0 < gap.awaited_until_ns < batch.stored_ns and not (self.has_overtaken or batch.is_refilled)
+        return replace(gap, awaited_until_ns=0) if is_over else gap
+
+    def _find(
+        self, batch: Batch, position: ProducerPosition | None, lacking: _Event | None, before: ProducerState
+    ) -> UnfilledGap | None:
+        offset = self._offset
+        signed_ns = min((batch.hlc >> 16) * 10**6 + 10**6, batch.stored_ns + CLOCK_SKEW_NS)
+        if position is not None and position.incarnation == NO_INCARNATION and self._had_disk(batch, before):
+            return UnfilledGap(batch.hlc, "lost", signed_ns, ())
+        if lacking is None and not before.skipped:
+            return None
+        until_ns = signed_ns if position is None else min(position.time_ns, signed_ns + CLOCK_SKEW_NS)
+        if lacking is None or before.skipped:
+            return UnfilledGap(batch.hlc, before.skipped, until_ns, ())
+        state = self.route_state(batch.route.address)
+        passed = offset.passed.get(batch.route.address)
+        is_lost = bool(
+            before.hlc
+            or batch.missed
+            or (passed is not None and passed.unclaimed)
+            or (state is not None and state.is_incomplete)
+            or 0 < offset.began_ns < until_ns
+        )
+        if not (is_lost or self.has_overtaken):
+            return UnfilledGap(batch.hlc, "before_start", until_ns, () if offset.since_ns else (lacking,))
+        gone_ns = max(offset.since_ns or 0, 0 if state is None else state.expired_ns)
+        is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < before.stored_ns))
+        awaited_ns = batch.stored_ns + REFILL_NS if is_awaited else 0
+        return UnfilledGap(batch.hlc, "lost" if is_lost else "before_start", until_ns, (lacking,), awaited_ns)
+
+    def _had_disk(self, batch: Batch, before: ProducerState) -> bool:
+        """Return whether a node that knows of no earlier events has lost an outbox, and what waited in it."""
+        if (
+            batch.producer != batch.sender
+            or batch.hlc < before.hlc
+            or batch.incarnation == before.incarnation
+        ):
+            return False
+        seen = self._offset.sources.get(batch.route.addr.tag + batch.producer + before.incarnation)
+        return seen is not None and (before.hlc - seen.first_hlc) >> 16 > SYNCED_MS
+
+    def skip(self, name: bytes, cause: str) -> None:
+        """Record that events of a producer, named by route tag + producer, were passed and not returned."""
+        state = self._offset.producers.get(name) or ProducerState(name[8:])
+        self._offset.set_producer(name, replace(state, skipped=cause))
+
+    def retirement(self, batch: Batch, content: bytes) -> Batch:
+        """Return a report that ends the producers of the writers that the voters have named.
+
+        :raises FrameRejected: if the content is malformed
+        """
+        times_ns = RETIREMENTS.decode_untrusted(content).times_ns
+        tag = batch.route.addr.tag
+        reports = [
+            (name[8:], Report().retired(time_ns).encode())
+            for name, state in self._offset.producers.items()
+            if name[:8] == tag and (time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer))
+        ]
+        return replace(batch, meta=b"", reports=tuple(reports))
+
+    def expired_writers(self, route: Route[Any], state: RouteState, own_tag: bytes) -> Iterator[Batch]:
+        """Yield a report in place of the last entry of each writer whose entries have all expired unread.
+
+        Pass each to `add_expired` when it is returned.
+        """
+        offset = self._offset
+        passed = offset.passed.get(route.address)
+        has_missed = passed is not None and (passed.unclaimed or passed.events < state.expired_events)
+        for writer in state.expired_writers:
+            known = offset.producers.get(route.addr.tag + writer.producer, _UNKNOWN)
+            time_ns = writer.last.time_ns
+            report = Batch(
+                writer.last.seq,
+                route,
+                writer.tag,
+                writer.producer,
+                NO_INCARNATION,
+                1,
+                0,
+                PROGRESS_SCHEMA,
+                b"",
+                b"",
+                hlc=time_ns // 10**6 << 16,
+                stored_ns=time_ns,
+            )
+            if writer.tag == own_tag or known.stored_ns >= time_ns or offset.has_passed(report):
+                continue
+            if has_missed or not known.hlc:
+                report = replace(report, gaps=(Gap("lost" if has_missed else "before_start", None, time_ns),))
+            if writer.offline_max_ns is not None and not known.hlc:
+                report = replace(report, meta=Report().waits(writer.offline_max_ns).backlog(0).encode())
+            yield report
+
+    def add_expired(self, report: Batch) -> Batch:
+        """Record a report of `expired_writers`, and return it."""
+        name = report.route.addr.tag + report.producer
+        before = self._offset.producers.get(name, _UNKNOWN)
+        after = replace(before, writer=report.sender, stored_ns=report.stored_ns)
+        self._offset.set_producer(name, after)
+        return replace(report, states=(before, after))
+
+
+def _is_inside(batch: Batch, gap: UnfilledGap) -> bool:
+    """Return whether a batch has events that were published before the end of a gap."""
+    return batch.count > 0 and (
+        batch.hlc < gap.hlc
+        or any(run == batch.incarnation and batch.first_seq <= seq for run, seq in gap.ends)
+    )
+
+
+def _fill(
+    gaps: tuple[UnfilledGap, ...], index: int, batch: Batch, lacking: _Event | None
+) -> tuple[tuple[UnfilledGap, ...], tuple[Gap, ...]]:
+    """Add a batch to one of the gaps. Return those that can still be filled, and the one that it fills."""
+    gap = gaps[index]
+    numbers = range(batch.first_seq, batch.last_seq + 1)
+    ends = [(run, seq) for run, seq in gap.ends if run != batch.incarnation or seq not in numbers]
+    if lacking is not None and not any(lacking in other.ends for other in gaps):
+        ends.append(lacking)
+    kept = (replace(gap, ends=tuple(ends)),) if 0 < len(ends) <= ENDS_MAX else ()
+    if not ends and gap.awaited_until_ns:
+        # The wait ends with the next frame, because these events would otherwise be late.
+        kept = (replace(gap, hlc=0, ends=(), awaited_until_ns=1),)
+    return (*gaps[:index], *kept, *gaps[index + 1 :]), () if ends else (_gap(gap, is_filled=True),)

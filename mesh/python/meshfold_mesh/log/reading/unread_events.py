@@ -1,0 +1,230 @@
+"""Finds the earliest event times that are still ahead of a replay, so that no result is final without them.
+
+The store is not in the order of event time: a refill stores one producer's history after another's, and a new
+device may bring a backlog. A replay therefore reads the times of its input first, without decoding any value.
+The index cannot replace that, because it covers neither mirrors nor the last block of each writer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from meshfold_core.errors import DecodeError, MeshfoldError
+from meshfold_core.graph import Graph
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.log.reading.log_reader import LogReader
+from meshfold_mesh.protocol.store import RouteState, StreamOffset
+from meshfold_native import STORE_PRODUCER, Report, batch_times, push_progress
+
+__all__ = ("RouteReport", "StoredTimes", "UnreadEvents", "has_one_writer", "release_report")
+
+#: The first size of a section, in events. Each batch counts as some more.
+SECTION_EVENTS: Final = 1024
+BATCH_EVENTS: Final = 64
+#: With more times than this, the size of the sections doubles.
+TIMES_MAX: Final = 131_072
+#: The producers of one route that are told apart.
+PRODUCERS_MAX: Final = 4096
+#: A graph takes no time beyond that of storage, so the bounds are repeated after this much of the latter.
+REPEAT_NS: Final = 3600 * 10**9
+#: The start of 2001. Earlier times are taken for those of a clock that was never set, and hold nothing back.
+CLOCK_SET_NS: Final = 978_307_200 * 10**9
+
+
+class RouteReport(NamedTuple):
+    """A progress report about a producer of a route."""
+
+    route: Route[Any]
+    producer: bytes
+    content: bytes
+
+    def push(self, graph: Graph, given: Route[Any]) -> None:
+        """Deliver it to a graph that reads its route as `given`. Raises `DecodeError` if it is malformed."""
+        address = self.route.addr
+        device = given.addr.device_of(address) if given.placeholders and not address.placeholders else None
+        push_progress(graph, given, self.content, self.producer, address.tag, device)
+
+
+def release_report(route: Route[Any]) -> RouteReport:
+    """Return the report that a route has no unread events that results have to wait for."""
+    return RouteReport(route, STORE_PRODUCER, Report().unread(None, False).encode())
+
+
+def has_one_writer(routes: Sequence[Route[Any]], states: Mapping[str, RouteState]) -> bool:
+    """Return whether the routes are one with at most one writer, whose order no refill changes."""
+    route, *others = routes
+    state = states.get(route.address)
+    return not (others or route.placeholders or route.addr.site or (state and state.writers > 1))
+
+
+@dataclass(slots=True)
+class _Section:
+    """Consecutive batches."""
+
+    #: the time and the number of the last entry of another node
+    end: tuple[int, int] = (0, 0)
+    #: by source: the last event of this node, which may be read from an outbox at any other time
+    own: dict[bytes, int] = field(default_factory=dict[bytes, int])
+    earliest_ns: dict[Route[Any], int] = field(default_factory=dict[Route[Any], int])
+    size: int = 0
+
+    def add_time(self, route: Route[Any], time_ns: int) -> None:
+        self.earliest_ns[route] = min(time_ns, self.earliest_ns.get(route, time_ns))
+
+    def add_times(self, batch: Batch) -> None:
+        with contextlib.suppress(DecodeError):
+            if times_ns := [time_ns for time_ns in batch_times(batch.meta) if time_ns >= CLOCK_SET_NS]:
+                self.add_time(batch.route, min(times_ns))
+
+    def absorb(self, later: _Section) -> None:
+        self.end = max(self.end, later.end)
+        self.own |= later.own
+        self.size += later.size
+        for route, time_ns in later.earliest_ns.items():
+            self.add_time(route, time_ns)
+
+
+class StoredTimes:
+    """The event times of what was stored after an offset."""
+
+    def __init__(self) -> None:
+        self.sections = [_Section()]
+        #: by route and producer: when its last events were stored
+        self.producers = defaultdict[Route[Any], dict[bytes, int]](dict)
+        #: the routes on which events of a producer follow its later ones
+        self.reordered = set[Route[Any]]()
+        self._section_size = SECTION_EVENTS
+        self._times = 0
+
+    @classmethod
+    async def read(cls, reader: LogReader, now_ns: int, is_online: Callable[[], bool]) -> StoredTimes:
+        """Read what is stored now, and close the reader.
+
+        It ends early at an error, which the replay meets as well. A node that is offline reads its outboxes.
+        """
+        times = cls()
+        async with reader:
+            with contextlib.suppress(MeshfoldError):
+                while not reader.caught_up:
+                    batch = await reader.poll(join=True)
+                    if batch is None:
+                        if reader.reads_outboxes and not (is_online() or reader.has_own_rows):
+                            break
+                        continue
+                    times.add(batch, is_own=batch.sender == reader.deduplicator.own_tag)
+                    # The producers may be faster than this reader.
+                    newest = (state.newest.time_ns for state in reader.route_states.values())
+                    if (
+                        batch.seq
+                        and batch.stored_ns > now_ns
+                        and batch.stored_ns > (now_ns := max([now_ns, *newest]))
+                    ):
+                        break
+        return times
+
+    def add(self, batch: Batch, *, is_own: bool) -> None:
+        """Add the next batch."""
+        if self.sections[-1].size >= self._section_size:
+            self._begin_section()
+        section = self.sections[-1]
+        section.size += batch.count + BATCH_EVENTS
+        if is_own:
+            section.own[batch.source] = batch.last_seq
+        else:
+            section.end = batch.stored_ns, batch.seq
+        producers = self.producers[batch.route]
+        if batch.late or (batch.gaps and batch.producer in producers):
+            self.reordered.add(batch.route)
+        if len(producers) < PRODUCERS_MAX or batch.producer in producers:
+            producers[batch.producer] = batch.stored_ns
+        section.add_times(batch)
+
+    def add_first(self, batch: Batch) -> None:
+        """Add the batch before the offset."""
+        if batch.count:
+            self.producers[batch.route].setdefault(batch.producer, batch.stored_ns)
+            self.sections[0].add_times(batch)
+
+    def _begin_section(self) -> None:
+        sections = self.sections
+        self._times += len(sections[-1].earliest_ns) + 8
+        if self._times > TIMES_MAX:
+            for earlier, later in zip(sections[::2], sections[1::2], strict=False):
+                earlier.absorb(later)
+            del sections[1::2]
+            self._section_size *= 2
+            self._times = sum(len(section.earliest_ns) + 8 for section in sections)
+        sections.append(_Section())
+
+
+class UnreadEvents:
+    """The reports that hold back the results of one replay, and release them as it advances.
+
+    The results that devices share wait for the whole input. Those of one device wait only if its route has
+    several producers, or is out of order.
+    """
+
+    def __init__(self, routes: Sequence[Route[Any]], times: StoredTimes) -> None:
+        given = RouteFinder(routes).given
+        several = {route for route, producers in times.producers.items() if len(producers) > 1}
+        several |= times.reordered
+        earliest_ns: dict[Route[Any], int] = {}
+
+        def report(route: Route[Any]) -> RouteReport:
+            content = Report().unread(earliest_ns.get(route), route in several).encode()
+            return RouteReport(route, STORE_PRODUCER, content)
+
+        #: each with the reports that apply after it
+        self._sections = deque[tuple[_Section, list[RouteReport]]]()
+        for section in reversed(times.sections):
+            after: dict[Route[Any], RouteReport] = {}
+            for route, time_ns in section.earliest_ns.items():
+                held = route if route in several else given(route)
+                if time_ns < earliest_ns.get(held, time_ns + 1):
+                    after.setdefault(held, report(held))
+                    earliest_ns[held] = time_ns
+            self._sections.appendleft((section, list(after.values())))
+        #: the routes for which results wait
+        self.routes = list(earliest_ns)
+        #: the reports that precede the first event
+        self.first_reports = [report(route) for route in earliest_ns] + [
+            RouteReport(route, producer, Report().stored(stored_ns).encode())
+            for route, producers in times.producers.items()
+            for producer, stored_ns in producers.items()
+        ]
+        self._current = {route: report(route) for route in earliest_ns}
+        self._repeated_ns = 0
+        self._own = {source: 0 for section in times.sections for source in section.own}
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all were read."""
+        return not self._sections
+
+    def record(self, batch: Batch) -> None:
+        """Record that the events of a batch were processed."""
+        if self._own and batch.count and batch.source in self._own:
+            self._own[batch.source] = max(batch.last_seq, self._own[batch.source])
+
+    def advance(self, done: StreamOffset) -> list[RouteReport]:
+        """Return the reports that are due when all entries up to one were processed."""
+        reports: list[RouteReport] = []
+        while self._sections:
+            section, after = self._sections[0]
+            if section.end > (done.time_ns, done.seq) or any(
+                self._own[source] < seq for source, seq in section.own.items()
+            ):
+                break
+            reports += after
+            self._current |= {report.route: report for report in after}
+            self._sections.popleft()
+            if done.time_ns - self._repeated_ns >= REPEAT_NS:
+                self._repeated_ns = done.time_ns
+                reports = list(self._current.values())
+        return reports

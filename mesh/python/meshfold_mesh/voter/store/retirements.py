@@ -1,0 +1,135 @@
+"""Stores the end of the origins of retired nodes and removed sites, which cannot report that themselves.
+
+The entry follows all events of the writer, so every reader, replay and link sees it at the same place. It is
+repeated at intervals that double: a route without other writers has no other source of the time of storage,
+by which its last windows close, and a reader may have lagged beyond the retention.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from meshfold_core.model.address import Address
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, RETIREMENT_SEQ, EntryHeader, pack
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.retirements import RETIRED_MAX, RETIREMENTS, WHOLE_SITE, Retirements
+from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
+from meshfold_mesh.voter.store.stream import CALL_S, StoreStream
+from meshfold_security import Identity
+from meshfold_security.stored import stored_address
+
+__all__ = ("RetirementWriter",)
+
+#: The first entry follows the retirement by this long, because the writer has to learn of that first.
+GRACE_MS: Final = 3000
+#: The newest retirement of a route is repeated at least daily, until a window of a year has ended.
+DAY_MS: Final = 86_400_000
+REPEAT_MS_MAX: Final = 368 * DAY_MS
+#: The routes that get an entry in one round, during which the ledger counts nothing.
+ROUTES_MAX: Final = 64
+_NEVER: Final = 2**63
+
+
+class RetirementWriter:
+    """Writes for the ledgers of one voter."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        catalog: StoreCatalog,
+        stream: StoreStream,
+        revocations: RevocationTimes,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._catalog = catalog
+        self._stream = stream
+        self._revocations = revocations
+        #: the ledger and the revocations for which the writers were last checked
+        self._checked: object = None
+        #: by address: when the next entry may be due
+        self._due_ms: dict[str, int] = {}
+        catalog.observe_sites(self._check_again)
+
+    def _check_again(self) -> None:
+        self._checked = None
+
+    async def store_due(self, ledger: Ledger) -> None:
+        """Store the entries that are due. It raises the errors of `StoreStream` and `StoreCatalog`."""
+        if self._checked != (
+            current := (ledger.term, ledger.head.generation, self._trust.book.policy.revoked)
+        ):
+            self._checked = current
+            await self._find_retired(ledger)
+        now_ms = self._me.clock.now_ms()
+        for address in [address for address, due_ms in self._due_ms.items() if due_ms <= now_ms][:ROUTES_MAX]:
+            if address in ledger.routes and (due_ms := await self._store(ledger, address, now_ms)) < _NEVER:
+                self._due_ms[address] = due_ms
+            else:
+                del self._due_ms[address]
+
+    async def _find_retired(self, ledger: Ledger) -> None:
+        self._due_ms = {}
+        for address, record in list(ledger.routes.items()):
+            if is_compacted(address, record):
+                continue
+            usage = ledger.usage(address)
+            if (parsed := Address.parse(address)).site is not None:
+                removed_ms = self._catalog.removed_ms(parsed.variant)
+                if removed_ms != usage.retired.get(WHOLE_SITE, (0, 0))[0]:
+                    usage.retired = {WHOLE_SITE: (removed_ms, 0)} if removed_ms else {}
+            else:
+                for writer in self._catalog.writers(address).values():
+                    if self._trust.is_retired(identity := Identity.parse(writer.identity)):
+                        retired_ms = (
+                            self._revocations.revoked_ms(identity.node_pub) or self._me.clock.now_ms()
+                        )
+                        usage.retired.setdefault(identity.tag, (retired_ms, 0))
+            if usage.retired:
+                self._due_ms[address] = 0
+            await asyncio.sleep(0)
+
+    async def _store(self, ledger: Ledger, address: str, now_ms: int) -> int:
+        """Store an entry for the writers that are due. Return when the next one is."""
+        me = self._me
+        retired = ledger.usage(address).retired
+        if tags := [tag for tag, due_ms in _schedule(retired).items() if due_ms <= now_ms][:RETIRED_MAX]:
+            await self._catalog.put_voter(me.identity)
+            content = RETIREMENTS.encode(Retirements({tag: retired[tag][0] * 10**6 for tag in tags}))
+            frame = self._sealing.sealer.events(
+                stored_address(Address.parse(address)),
+                schema_id=PROGRESS_SCHEMA,
+                first_seq=RETIREMENT_SEQ,
+                count=0,
+                meta=EntryHeader().wrap(content),
+                payload=b"",
+                hlc=me.clock.stamp(),
+                policy_epoch=self._trust.policy_epoch,
+                secrecy="none",
+            )
+            subject = self._stream.entries_subject(address)
+            declared = ledger.declared(address, me.identity.tag)
+            await self._stream.jetstream.store(subject, pack([frame.whole()]), 0, declared, CALL_S)
+            # The usage is saved when the entry has been counted.
+            retired |= {tag: (retired[tag][0], now_ms) for tag in tags}
+        return min(_schedule(retired).values(), default=_NEVER)
+
+
+def _schedule(retired: dict[bytes, tuple[int, int]]) -> dict[bytes, int]:
+    """Return when the next entry is due for each writer of `RouteUsage.retired` that gets one."""
+    newest_ms = max((retired_ms for retired_ms, _ in retired.values()), default=0)
+    due_ms: dict[bytes, int] = {}
+    for tag, (retired_ms, stored_ms) in retired.items():
+        if not stored_ms:
+            due_ms[tag] = retired_ms + GRACE_MS
+        elif (age_ms := stored_ms - retired_ms) < REPEAT_MS_MAX:
+            due_ms[tag] = stored_ms + (min(age_ms, DAY_MS) if retired_ms == newest_ms else age_ms)
+    return due_ms

@@ -1,0 +1,183 @@
+"""A reader finds every break in the events of a producer, and only the results that lack some are tainted."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.log.test_progress_reports import read
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.client.entry_reader import EntryReader, StreamMessage
+from meshfold_mesh.log.entry import events_in, unpack
+from meshfold_mesh.log.reading.gap_detector import REFILL_NS
+
+pytestmark = pytest.mark.slow
+
+FLEET = mf.route("{truck}/tank/litres", int, retention="7d")
+COPIES = mf.route("shared/tank/copies", int, retention="7d")
+SUMS = mf.route("shared/tank/sums", int, retention="7d")
+
+
+def summing(r: mf.Route[int], width: str = "10s", **options: Any) -> Any:
+    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(r).window(width=width, aggregate=mf.sum_()).map(int).into(SUMS, name="sums", **options)
+
+    return office_app
+
+
+async def sums(node: mf.Node, device: str | None = "truck-1") -> list[int | str]:
+    final = [event for event in await node.history(SUMS, device=device) if not event.provisional]
+    return ["tainted" if "STATE_PARTIAL" in event.taints else event.value for event in final]
+
+
+def hide_entry(monkeypatch: pytest.MonkeyPatch, r: mf.Route[int], index: int) -> None:
+    """Keep one entry with events from all readers. The store has it, so nobody refills it."""
+    numbers: list[int] = []
+    poll = EntryReader.poll
+
+    async def lossy(reader: EntryReader) -> StreamMessage | None:
+        entry = await poll(reader)
+        if entry and entry.data and entry.subject.endswith(r.address) and events_in(unpack(entry.data)):
+            if entry.seq not in numbers:
+                numbers.append(entry.seq)
+            return None if numbers.index(entry.seq) == index else entry
+        return entry
+
+    monkeypatch.setattr(EntryReader, "poll", lossy)
+
+
+@pytest.mark.parametrize("writer", ["node", "node, with partitions", "task", "task with failover"])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
+async def test_a_random_entry_that_vanishes_taints_only_its_result(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, writer: str, seed: int
+) -> None:
+    async def copier_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(FLEET.of("truck-1")).into(COPIES, failover="failover" in writer)
+
+    mesh = simulated_mesh
+    is_task = writer.startswith("task")
+    lost = random.Random(f"{writer} {seed}").randrange(6)
+    hide_entry(monkeypatch, COPIES if is_task else FLEET.of("truck-1"), lost)
+    app = summing(
+        COPIES if is_task else FLEET, "30s", **({"partitions": 2} if "partitions" in writer else {})
+    )
+    _, truck, other, *_ = await mesh.start(app, "truck-1", "truck-2", *[copier_app] * is_task)
+    for _ in range(3):
+        # Each run has two entries, so the lost one begins or ends a run.
+        await mesh.advance(40 - time.time() % 30)
+        for _ in range(2):
+            await truck.publish(FLEET.of("truck-1"), 1, until="broker")
+            await other.publish(FLEET.of("truck-2"), 1)
+            await mesh.advance(1)
+        for name in ("copier" if is_task else "truck-1", "office"):
+            mesh.kill(name)
+            restarted = await mesh.start(name)
+            truck = restarted if name == "truck-1" else truck
+    await mesh.skip(REFILL_NS / 1e9)
+    await mesh.advance(70)
+    got = await sums(other, None if is_task else "truck-1")
+    assert got[lost // 2 :] == ["tainted", 2, 2][: 3 - lost // 2]
+    # The gap begins at the last report or event before it, which can be in the previous window.
+    assert got[: max(0, (lost - 1) // 2)] == [2] * max(0, (lost - 1) // 2)
+    assert is_task or await sums(other, "truck-2") == [2, 2, 2]
+
+
+async def test_a_reader_without_reports_gets_the_gap_with_the_next_batch(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    r = FLEET.of("truck-1")
+    hide_entry(monkeypatch, r, 1)
+    office, truck = await mesh.start("office", "truck-1")
+    for time_ns in (10, 20, 30, 40):
+        await truck.publish(r, 1, time=time_ns, until="broker")
+        truck = await mesh.restart("truck-1")
+    batches = await read(office, ReaderOffset(), r, progress=False)
+    gaps = [[(gap.cause, gap.until_ns) for gap in batch.gaps] for batch in batches]
+    assert gaps == [[], [("lost", 20)], []]
+
+
+@pytest.mark.parametrize("returns", [True, False], ids=["running", "stopped"])
+async def test_input_that_expires_unread_taints_its_sum(simulated_mesh: SimulatedMesh, returns: bool) -> None:
+    mesh = simulated_mesh
+    fleet = FLEET.with_options(retention="1h")
+    _, truck = await mesh.start(summing(fleet, "1d"), "truck-1")
+    await truck.publish(fleet.of("truck-1"), 1, until="broker")
+    await mesh.advance(3)
+    await mesh.stop("office")
+    await truck.publish(fleet.of("truck-1"), 2, until="broker")
+    await (mesh.advance(1) if returns else mesh.stop(truck))
+    await mesh.skip("1d")
+    await mesh.advance(20)
+    office = await mesh.start("office")
+    if not returns:
+        await mesh.command("node retire truck-1")
+    await mesh.advance(30)
+    assert await sums(office) == ["tainted"]
+
+
+async def test_a_forward_seek_taints_the_open_window(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    _, truck = await mesh.start(summing(FLEET, "1m"), "truck-1")
+    await mesh.advance(60 - time.time() % 60)
+    await truck.publish(FLEET.of("truck-1"), 1, until="broker")
+    await mesh.advance(3)
+    await mesh.stop("office")
+    await truck.publish(FLEET.of("truck-1"), 2, until="broker")
+    await mesh.command("consumer seek sums --to last --yes", check=False)
+    office = await mesh.start("office")
+    await mesh.advance(60)
+    await truck.publish(FLEET.of("truck-1"), 4)
+    await mesh.advance(130)
+    assert await sums(office) == ["tainted", 4]
+
+
+async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    centre = await mesh.add_site("centre")
+    truck = await mesh.start("truck-1")
+    r = FLEET.of("truck-1")
+    await mesh.link(centre, routes=["truck-1/>"], options='newest_first = ["truck-1/>"]')
+    office = await centre.start(summing(r.at_site("local")))
+    await truck.publish(r, 1, until="replicated")
+    with mesh.disconnect("relay"):
+        for litres in (2, 3, 4, 5):
+            await mesh.advance(20)
+            await truck.publish(r, litres)
+        await mesh.advance(3)
+    await mesh.advance(150)
+    assert any(batch.late for batch in await read(office, ReaderOffset(), r.at_site("local"), own=False))
+    assert await sums(office, None) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(("offline_max", "expected"), [("30d", [3]), ("1h", ["tainted"])])
+async def test_results_wait_for_as_long_as_the_link_allows(
+    simulated_mesh: SimulatedMesh, offline_max: str, expected: list[object]
+) -> None:
+    mesh = simulated_mesh
+    r = FLEET.of("truck-1").with_options(retention="60d")
+    local = FLEET.of("truck-2")
+
+    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
+        fleet = node.pipe(r.at_site("local")).merge(local).key_by(lambda _: "fleet")
+        fleet.window(width="1d", aggregate=mf.sum_()).map(int).into(SUMS)
+
+    centre = await mesh.add_site("centre")
+    truck = await mesh.start("truck-1")
+    await mesh.link(centre, routes=["truck-1/>"], options=f'offline_max = "{offline_max}"\nretention = "60d"')
+    office, other = await centre.start(office_app, "truck-2")
+    await other.publish(local, 0)
+    await truck.publish(r, 1, until="replicated")
+    with mesh.disconnect("relay"):
+        await truck.publish(r, 2)
+        for _ in range(2):
+            await mesh.skip("6d")
+            await mesh.advance(20)
+    await mesh.advance(120)
+    assert await sums(office, None) == expected

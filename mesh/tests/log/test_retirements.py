@@ -1,0 +1,108 @@
+"""The voters store the end of a retired node's origins, and nobody else can."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.log.test_gaps import COPIES, FLEET, SUMS, summing, sums
+from mesh.tests.log.test_progress_reports import read
+from mesh.tests.support.node_parts import parts_of
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, RETIREMENT_SEQ, EntryHeader, Sections, pack
+from meshfold_mesh.protocol.retirements import RETIREMENTS, Retirements
+from meshfold_mesh.protocol.store import Retention
+from meshfold_native import end_report
+
+pytestmark = pytest.mark.slow
+
+LITRES = FLEET.of("truck-1")
+
+
+async def store_report(node: mf.Node, r: mf.Route[int], first_seq: int, content: bytes) -> None:
+    await Reply(_store_report(node, r, first_seq, content), parts_of(node).scope.loop)
+
+
+async def _store_report(node: mf.Node, r: mf.Route[int], first_seq: int, content: bytes) -> None:
+    log = parts_of(node).store.routes.log
+    declared = await log.declare(r, "at_least_once", Retention(7 * 86_400))
+    stamp = await log.wait_for_stamp(r)
+    frames = log.seal(r, Sections(first_seq, 0, content, b""), stamp, EntryHeader(), PROGRESS_SCHEMA)
+    await log.store(r, pack(frames), 0, declared)
+
+
+async def test_a_retirement_crosses_a_link_and_ends_the_outputs_of_tasks(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    centre = await mesh.add_site("centre")
+    truck = await mesh.start("truck-1")
+    truck.pipe(LITRES).into(COPIES)
+    await mesh.link(centre, routes=[COPIES.text])
+    office = await centre.start(summing(COPIES.at_site("local"), "1m"))
+    await mesh.advance(60 - time.time() % 60)
+    await truck.publish(LITRES, 1)
+    await mesh.advance(3)
+    mesh.kill(truck)
+    await mesh.command("node retire truck-1")
+    await mesh.advance(140)
+    assert await sums(office, None) == ["tainted"]
+
+
+async def test_a_retirement_outlasts_its_leader_and_the_store(simulated_mesh: SimulatedMesh) -> None:
+    mesh = await simulated_mesh.add_site("plant", voters=("a", "b", "c"))
+    _, truck = await mesh.start(summing(FLEET), "truck-1")
+    await truck.publish(LITRES, 1, until="broker")
+    mesh.kill(truck)
+    await mesh.advance(3)
+    await mesh.stop("office")
+    await mesh.command("node retire truck-1")
+    await mesh.skip("1d")
+    await mesh.advance(10)
+    for voter in "abc":
+        mesh.kill(voter)
+    mesh.wipe_broker()
+    await mesh.start("b", "c")
+    office = await mesh.start("office")
+    await mesh.advance(30)
+    assert await sums(office) == ["tainted"]
+
+
+async def test_a_successor_of_the_same_name_is_waited_for(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    office, truck = await mesh.start(summing(FLEET), "truck-1")
+    await truck.publish(LITRES, 1, until="broker")
+    truck = await mesh.replace("truck-1")
+    await mesh.advance(20 - time.time() % 10)
+    await truck.publish(LITRES, 2, until="broker")
+    with mesh.disconnect("truck-1"):
+        await truck.publish(LITRES, 4)
+        await mesh.advance(60)
+    await mesh.advance(70)
+    assert await sums(office) == ["tainted", 6]
+
+
+async def test_a_writer_cannot_retire_another(simulated_mesh: SimulatedMesh) -> None:
+    office, truck, thief = await simulated_mesh.start("office", "truck-1", "thief")
+    await truck.publish(COPIES, 1, until="broker")
+    content = RETIREMENTS.encode(Retirements({bytes.fromhex(truck.id): time.time_ns()}))
+    await store_report(thief, COPIES, RETIREMENT_SEQ, content)
+    assert not any(batch.reports for batch in await read(office, ReaderOffset(), COPIES, own=False))
+    assert parts_of(office).diagnostics.refusals.rejected["role"] == 1
+
+
+async def test_no_result_waits_for_what_a_retired_node_has_reported(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    office, truck, stolen = await mesh.start("office", "truck-1", "truck-2")
+    office.pipe(FLEET).key_by(lambda _: "fleet").window(width="4s", aggregate=mf.sum_()).map(int).into(SUMS)
+    await store_report(stolen, FLEET.of("truck-2"), 1, end_report([b"invented"]))
+    mesh.kill(stolen)
+    await mesh.command("node retire truck-2")
+    await mesh.advance(10)
+    await truck.publish(LITRES, 1)
+    await mesh.advance(20)
+    assert await sums(office, None) == [1]
