@@ -14,8 +14,8 @@ from mesh.tests.log.test_progress_reports import read
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import EntryReader, StreamMessage
-from meshfold_mesh.log.entry import events_in, unpack
-from meshfold_mesh.log.reading.gap_detector import REFILL_NS
+from meshfold_mesh.log.entry import pack, unpack
+from meshfold_security import Header
 
 pytestmark = pytest.mark.slow
 
@@ -36,17 +36,37 @@ async def sums(node: mf.Node, device: str | None = "truck-1") -> list[int | str]
     return ["tainted" if "STATE_PARTIAL" in event.taints else event.value for event in final]
 
 
-def hide_entry(monkeypatch: pytest.MonkeyPatch, r: mf.Route[int], index: int) -> None:
-    """Keep one entry with events from all readers. The store has it, so nobody refills it."""
-    numbers: list[int] = []
+async def wait_for_sums(
+    mesh: SimulatedMesh, node: mf.Node, count: int, device: str | None = "truck-1"
+) -> list[int | str]:
+    for _ in range(20):
+        if len(await sums(node, device)) >= count:
+            break
+        await mesh.skip("1m")
+        await mesh.advance(3)
+    return await sums(node, device)
+
+
+def hide_entry(
+    monkeypatch: pytest.MonkeyPatch, r: mf.Route[int], index: int, *, has_runs: bool = True
+) -> None:
+    """Keep the events of one entry, and their copies, from all readers. Nobody refills them.
+
+    :param has_runs: whether the numbers begin again when the writer restarts
+    """
+    numbers: dict[object, int] = {}
     poll = EntryReader.poll
+
+    def is_kept(frame: bytes) -> bool:
+        header = Header.parse(frame)
+        name = has_runs and header.incarnation, header.first_seq
+        return not header.n_events or numbers.setdefault(name, len(numbers)) != index
 
     async def lossy(reader: EntryReader) -> StreamMessage | None:
         entry = await poll(reader)
-        if entry and entry.data and entry.subject.endswith(r.address) and events_in(unpack(entry.data)):
-            if entry.seq not in numbers:
-                numbers.append(entry.seq)
-            return None if numbers.index(entry.seq) == index else entry
+        if entry and entry.data and entry.subject.endswith(r.address):
+            frames = list(filter(is_kept, unpack(entry.data)))
+            return entry._replace(data=pack(frames)) if frames else None
         return entry
 
     monkeypatch.setattr(EntryReader, "poll", lossy)
@@ -63,7 +83,9 @@ async def test_a_random_entry_that_vanishes_taints_only_its_result(
     mesh = simulated_mesh
     is_task = writer.startswith("task")
     lost = random.Random(f"{writer} {seed}").randrange(6)
-    hide_entry(monkeypatch, COPIES if is_task else FLEET.of("truck-1"), lost)
+    hide_entry(
+        monkeypatch, COPIES if is_task else FLEET.of("truck-1"), lost, has_runs="failover" not in writer
+    )
     app = summing(
         COPIES if is_task else FLEET, "30s", **({"partitions": 2} if "partitions" in writer else {})
     )
@@ -79,13 +101,11 @@ async def test_a_random_entry_that_vanishes_taints_only_its_result(
             mesh.kill(name)
             restarted = await mesh.start(name)
             truck = restarted if name == "truck-1" else truck
-    await mesh.skip(REFILL_NS / 1e9)
-    await mesh.advance(70)
-    got = await sums(other, None if is_task else "truck-1")
+    got = await wait_for_sums(mesh, other, 3, None if is_task else "truck-1")
     assert got[lost // 2 :] == ["tainted", 2, 2][: 3 - lost // 2]
     # The gap begins at the last report or event before it, which can be in the previous window.
     assert got[: max(0, (lost - 1) // 2)] == [2] * max(0, (lost - 1) // 2)
-    assert is_task or await sums(other, "truck-2") == [2, 2, 2]
+    assert is_task or await wait_for_sums(mesh, other, 3, "truck-2") == [2, 2, 2]
 
 
 async def test_a_reader_without_reports_gets_the_gap_with_the_next_batch(
@@ -118,8 +138,7 @@ async def test_input_that_expires_unread_taints_its_sum(simulated_mesh: Simulate
     office = await mesh.start("office")
     if not returns:
         await mesh.command("node retire truck-1")
-    await mesh.advance(30)
-    assert await sums(office) == ["tainted"]
+    assert await wait_for_sums(mesh, office, 1) == ["tainted"]
 
 
 async def test_a_forward_seek_taints_the_open_window(simulated_mesh: SimulatedMesh) -> None:
@@ -130,12 +149,11 @@ async def test_a_forward_seek_taints_the_open_window(simulated_mesh: SimulatedMe
     await mesh.advance(3)
     await mesh.stop("office")
     await truck.publish(FLEET.of("truck-1"), 2, until="broker")
-    await mesh.command("consumer seek sums --to last --yes", check=False)
+    await mesh.command("consumer seek sums --to now --yes")
     office = await mesh.start("office")
     await mesh.advance(60)
     await truck.publish(FLEET.of("truck-1"), 4)
-    await mesh.advance(130)
-    assert await sums(office) == ["tainted", 4]
+    assert await wait_for_sums(mesh, office, 2) == ["tainted", 4]
 
 
 async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_mesh: SimulatedMesh) -> None:
@@ -148,12 +166,12 @@ async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_
     await truck.publish(r, 1, until="replicated")
     with mesh.disconnect("relay"):
         for litres in (2, 3, 4, 5):
-            await mesh.advance(20)
+            await mesh.advance(10)
             await truck.publish(r, litres)
         await mesh.advance(3)
-    await mesh.advance(150)
+    await mesh.advance(20)
+    assert await wait_for_sums(mesh, office, 5, None) == [1, 2, 3, 4, 5]
     assert any(batch.late for batch in await read(office, ReaderOffset(), r.at_site("local"), own=False))
-    assert await sums(office, None) == [1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize(("offline_max", "expected"), [("30d", [3]), ("1h", ["tainted"])])
@@ -165,7 +183,7 @@ async def test_results_wait_for_as_long_as_the_link_allows(
     local = FLEET.of("truck-2")
 
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        fleet = node.pipe(r.at_site("local")).merge(local).key_by(lambda _: "fleet")
+        fleet = node.pipe(r.at_site("local"), local).key_by(lambda _: "fleet")
         fleet.window(width="1d", aggregate=mf.sum_()).map(int).into(SUMS)
 
     centre = await mesh.add_site("centre")
@@ -179,5 +197,4 @@ async def test_results_wait_for_as_long_as_the_link_allows(
         for _ in range(2):
             await mesh.skip("6d")
             await mesh.advance(20)
-    await mesh.advance(120)
-    assert await sums(office, None) == expected
+    assert await wait_for_sums(mesh, office, 1, None) == expected

@@ -7,7 +7,7 @@ import time
 import pytest
 
 import meshfold as mf
-from mesh.tests.log.test_gaps import COPIES, FLEET, SUMS, summing, sums
+from mesh.tests.log.test_gaps import COPIES, FLEET, SUMS, summing, sums, wait_for_sums
 from mesh.tests.log.test_progress_reports import read
 from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
@@ -43,14 +43,12 @@ async def test_a_retirement_crosses_a_link_and_ends_the_outputs_of_tasks(
     truck = await mesh.start("truck-1")
     truck.pipe(LITRES).into(COPIES)
     await mesh.link(centre, routes=[COPIES.text])
-    office = await centre.start(summing(COPIES.at_site("local"), "1m"))
-    await mesh.advance(60 - time.time() % 60)
+    office = await centre.start(summing(COPIES.at_site("local"), "2m"))
     await truck.publish(LITRES, 1)
     await mesh.advance(3)
     mesh.kill(truck)
     await mesh.command("node retire truck-1")
-    await mesh.advance(140)
-    assert await sums(office, None) == ["tainted"]
+    assert await wait_for_sums(mesh, office, 1, None) == ["tainted"]
 
 
 async def test_a_retirement_outlasts_its_leader_and_the_store(simulated_mesh: SimulatedMesh) -> None:
@@ -61,7 +59,7 @@ async def test_a_retirement_outlasts_its_leader_and_the_store(simulated_mesh: Si
     await mesh.advance(3)
     await mesh.stop("office")
     await mesh.command("node retire truck-1")
-    await mesh.skip("1d")
+    await mesh.skip("20m")
     await mesh.advance(10)
     for voter in "abc":
         mesh.kill(voter)
@@ -82,8 +80,7 @@ async def test_a_successor_of_the_same_name_is_waited_for(simulated_mesh: Simula
     with mesh.disconnect("truck-1"):
         await truck.publish(LITRES, 4)
         await mesh.advance(60)
-    await mesh.advance(70)
-    assert await sums(office) == ["tainted", 6]
+    assert await wait_for_sums(mesh, office, 2) == ["tainted", 6]
 
 
 async def test_a_writer_cannot_retire_another(simulated_mesh: SimulatedMesh) -> None:

@@ -143,6 +143,7 @@ class GapDetector:
             or (passed is not None and passed.unclaimed)
             or (state is not None and state.is_incomplete)
             or 0 < offset.began_ns < until_ns
+            or (not self.keeps_states and self._has_other_run(batch))
         )
         if not (is_lost or self.has_overtaken):
             return UnfilledGap(batch.hlc, "before_start", until_ns, () if offset.since_ns else (lacking,))
@@ -150,6 +151,10 @@ class GapDetector:
         is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < before.stored_ns))
         awaited_ns = batch.stored_ns + REFILL_NS if is_awaited else 0
         return UnfilledGap(batch.hlc, "lost" if is_lost else "before_start", until_ns, (lacking,), awaited_ns)
+
+    def _has_other_run(self, batch: Batch) -> bool:
+        source = batch.source
+        return any(other != source and other[:16] == source[:16] for other in self._offset.sources)
 
     def _had_disk(self, batch: Batch, before: ProducerState) -> bool:
         """Return whether a node that knows of no earlier events has lost an outbox, and what waited in it."""
