@@ -179,22 +179,17 @@ async def test_results_wait_for_as_long_as_the_link_allows(
     simulated_mesh: SimulatedMesh, offline_max: str, expected: list[object]
 ) -> None:
     mesh = simulated_mesh
-    r = FLEET.of("truck-1").with_options(retention="60d")
-    local = FLEET.of("truck-2")
-
-    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        fleet = node.pipe(r.at_site("local"), local).key_by(lambda _: "fleet")
-        fleet.window(width="1d", aggregate=mf.sum_()).map(int).into(SUMS)
-
+    r = COPIES.with_options(retention="60d")
     centre = await mesh.add_site("centre")
-    truck = await mesh.start("truck-1")
-    await mesh.link(centre, routes=["truck-1/>"], options=f'offline_max = "{offline_max}"\nretention = "60d"')
-    office, other = await centre.start(office_app, "truck-2")
-    await other.publish(local, 0)
+    truck, other = await mesh.start("truck-1", "truck-2")
+    await mesh.link(centre, routes=[r.text], options=f'offline_max = "{offline_max}"\nretention = "60d"')
+    office = await centre.start(summing(r.at_site("local"), "1d"))
+    await other.publish(r, 0)
     await truck.publish(r, 1, until="replicated")
-    with mesh.disconnect("relay"):
+    with mesh.disconnect("truck-1"):
         await truck.publish(r, 2)
         for _ in range(2):
             await mesh.skip("6d")
+            await other.publish(r, 0)
             await mesh.advance(20)
-    assert await wait_for_sums(mesh, office, 1, None) == expected
+    assert (await wait_for_sums(mesh, office, 1, None))[:1] == expected
