@@ -1,15 +1,22 @@
-"""A gateway that replaces a retired one continues where the stored events of its predecessor end."""
+"""A gateway that was replaced, or restored from a disk image, publishes nothing twice without a gap."""
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import meshfold as mf
+from mesh.tests.log.test_progress_reports import read
+from meshfold.connectors import FileSource
 from meshfold.testing import GatewayApp, SimulatedMesh
+from meshfold_mesh.log import ReaderOffset
+from meshfold_native import report_gaps
 
 pytestmark = pytest.mark.slow
 
@@ -62,6 +69,24 @@ class Store:
                 meter.send(float(second), key=key, time=(self.first_s + second) * SECOND)
         await self.mesh.advance(3)
 
+    async def take_image(self, *, is_running: bool = False) -> None:
+        if not is_running:
+            await self.mesh.stop("store")
+        shutil.copytree(self.mesh.folder("store"), self.file.with_name("image"))
+        if not is_running:
+            await self.mesh.start("store")
+        await self.mesh.advance(2)
+
+    def restore(self) -> None:
+        self.mesh.kill("store")
+        shutil.rmtree(self.mesh.folder("store"))
+        shutil.copytree(self.file.with_name("image"), self.mesh.folder("store"))
+
+    async def gaps(self, route: mf.Route[Any]) -> list[Any]:
+        """Return the gaps that the gateway has stated."""
+        batches = await read(self.office, ReaderOffset(), route, own=False)
+        return [gap for batch in batches if batch.is_progress for gap in report_gaps(batch.meta)]
+
     async def rows(self, key: str) -> list[tuple[int, float, int, bool]]:
         """Return the end of each final window, its values, and whether it is tainted as partial."""
         return sorted(
@@ -106,7 +131,7 @@ async def test_a_log_that_survives_is_counted_once(
 
     await mesh.replace("store")
     await store.measure(range(46, 51))
-    await mesh.skip("9d")
+    await mesh.skip("1d")
     await mesh.command("consumer seek meters --node store --to first --yes")
     await mesh.advance("20s")
     await store.assert_exact(50)
@@ -162,28 +187,109 @@ async def test_files_in_the_wrong_order_are_reported(simulated_mesh: SimulatedMe
 
 
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
-async def test_a_log_that_is_read_again_under_another_key_is_reported(
+@pytest.mark.parametrize("is_running", [False, True], ids=["image of a stopped node", "of a running node"])
+async def test_a_restored_gateway_counts_each_reading_once(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool, is_running: bool
+) -> None:
+    mesh = simulated_mesh
+    store = Store(mesh, tmp_path, local=local)
+    await store.start()
+    await store.measure(range(7))
+    await store.take_image(is_running=is_running)
+    await store.measure(range(7, 23))
+    with mesh.disconnect("store"):
+        await store.measure(range(23, 32))
+        store.restore()
+    await mesh.start("store")
+    await store.measure(range(32, 41))
+    await mesh.restart("store")
+    await store.measure(range(41, 46))
+    await store.assert_exact(45)
+    assert not await store.gaps(ROWS)
+    if not local:
+        assert [event.value for event in await store.office.history(RAW, key="west")] == list(range(46))
+
+
+@pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
+async def test_what_a_restored_gateway_repeats_offline_is_a_gap(
     simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool
 ) -> None:
     mesh = simulated_mesh
     store = Store(mesh, tmp_path, local=local)
-    await store.start(reads_its_past=not local)
-    await store.measure(range(12))
-    await mesh.replace("store", GatewayApp(store.file))
+    store.first_s += 3600
+    await store.start()
+    await store.measure(range(7))
+    await store.take_image()
+    await store.measure(range(7, 23))
+    with mesh.disconnect("store"):
+        store.restore()
+        await mesh.start("store")
+        await mesh.advance(15)
+        await mesh.restart("store")
+    await mesh.advance(30)
+    repeated_ns = (store.first_s + 10) * SECOND
+    gaps = await store.gaps(ROWS if local else RAW)
+    assert any(gap.cause == "repeat" and gap.since_ns <= repeated_ns <= gap.until_ns for gap in gaps)
 
-    async def reported_routes() -> set[str]:
-        await mesh.advance("15s")
-        warnings = [text for text in (await mesh.status()).warnings if "duplicates" in text]
-        return {route.text for route in (RAW, ROWS) if any(route.text in text for text in warnings)}
 
-    await store.measure(range(21), "east")
-    await store.measure(range(12, 21), "added")
-    assert await reported_routes() == set()
-    await store.measure(range(21), "renamed")
-    assert await reported_routes() == ({ROWS.text} if local else {RAW.text, ROWS.text})
+@pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
+@pytest.mark.parametrize("restores", [True, False], ids=["restored", "killed"])
+async def test_a_poller_has_a_gap_only_if_it_was_restored(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool, restores: bool
+) -> None:
+    mesh = simulated_mesh
+    store = Store(mesh, tmp_path, local=local)
+    text = store.file.read_text().replace("mqtt", "nats")
+    store.file.write_text(text.replace('topics = ["kwh"]', 'subject = "kwh"'))
+    await store.start()
+    await mesh.advance(2)
+    await store.measure(range(7))
+    await store.take_image()
+    await store.measure(range(7, 12))
+    with mesh.disconnect("store"):
+        await store.measure(range(12, 14))
+        if restores:
+            store.restore()
     await mesh.restart("store")
-    await store.measure(range(21, 31), "renamed")
-    assert await reported_routes() == set()
+    await mesh.advance(2)
+    await store.measure(range(14, 16))
+    rows = await store.rows("east")
+    assert [(end, is_partial) for end, _, _, is_partial in rows] == [(5, False), (10, False), (15, restores)]
+    assert bool(await store.gaps(ROWS)) == restores
+
+
+async def test_a_time_alone_drops_no_reading(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
+    store = Store(simulated_mesh, tmp_path, local=False)
+    await store.start(reads_its_past=True)
+    await store.measure(range(8, 10), "east")
+    await simulated_mesh.replace("store", GatewayApp(store.file))
+    await store.measure(range(6, 9), "east")
+    assert list((await store.office.history(RAW)).values) == [6, 7, 8, 8, 9]
+    doubtful_ns = (store.first_s + 8) * SECOND
+    gaps = [gap for gap in await store.gaps(RAW) if gap.cause == "repeat"]
+    assert [(gap.since_ns, gap.until_ns) for gap in gaps] == [(doubtful_ns, doubtful_ns)]
+
+
+async def test_a_replacement_recognizes_the_rows_of_copied_files(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    logs = tmp_path / "logs"
+    logs.mkdir()
+
+    async def store_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.source("logs", FileSource(logs, pattern="*.log"), into=RAW)
+
+    (logs / "a.log").write_text("1\n1\n2\n")
+    office, _ = await mesh.start("office", store_app)
+    await mesh.advance(3)
+    mesh.kill("store")
+    (logs / "a.log").unlink()
+    (logs / "a.log").write_text("1\n1\n2\n2\n")
+    (logs / "b.log").write_text("1\n")
+    await mesh.replace("store")
+    await mesh.advance(5)
+    assert sorted((await office.history(RAW)).values) == [1, 1, 1, 2, 2]
 
 
 async def test_commands_reach_the_new_node_at_once(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:

@@ -104,11 +104,11 @@ pub(crate) fn set_batch_origins(
     ))
 }
 
-/// Whether the graph's clock has dated all events that the graph has published on a route.
+/// Return whether the graph has published events with times of their own on a route since the last call.
 #[pyfunction]
-pub(crate) fn stamps_events(graph: &GraphBase, r: &Bound<'_, RouteBase>) -> PyResult<bool> {
+pub(crate) fn take_given_times(graph: &GraphBase, r: &Bound<'_, RouteBase>) -> PyResult<bool> {
     let route = graph.index(r.py(), r)?;
-    Ok(graph.state().engine.stamps_events(route))
+    Ok(graph.state().engine.take_given_times(route))
 }
 
 /// Whether `push_progress` has an effect for a route.

@@ -51,6 +51,7 @@ mod savepoint;
 mod sealing;
 mod spans;
 mod spare;
+mod stamps;
 mod stores;
 mod tasks;
 mod templates;
@@ -103,11 +104,13 @@ mod meshfold_native {
         accept_gaps, end_input, end_report, events_report, install_announcer, keep_origins,
         limit_report, limit_watermarks, oldest_origin_ns, producer_faults, progress_interval,
         push_progress, release_watermarks, set_batch_origins, set_storage_time, shed_state,
-        stamps_events, take_gaps, take_late_backlog, take_progress, waiting_origins,
+        take_gaps, take_given_times, take_late_backlog, take_progress, waiting_origins,
         wants_progress,
     };
     #[pymodule_export]
-    use crate::reports::{Gap, Report, event_gap, report_gaps};
+    use crate::reports::{Gap, Report, event_gap, replayed_since, report_gaps};
+    #[pymodule_export]
+    use crate::stamps::order_batch_times;
     #[pymodule_export]
     const STORE_PRODUCER: [u8; 8] = meshfold_core::origin::STORE;
     #[pymodule_export]

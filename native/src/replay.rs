@@ -5,16 +5,14 @@
     reason = "extracted from Python objects"
 )]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use meshfold_core::event::{Event, ParentRange, Tag};
 use meshfold_core::{batch, taint};
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
 
 use crate::convert::taint_bits;
-use crate::event::to_full_key;
 use crate::event_lists::invalid;
 
 /// Consecutive events that are published: the first and the last number in the graph, and the first published number.
@@ -34,24 +32,20 @@ fn published(runs: Option<&Vec<Run>>, first: u64, last: u64) -> Option<u64> {
 
 /// Return the first and the last number of each run of events whose time is at least `since_ns`, and before `until_ns`.
 ///
-/// * `after_ns`: by full key, a time that the events must be later than
+/// * `omitted`: the numbers of events that are in no run
 #[pyfunction]
-#[pyo3(signature = (meta, since_ns, until_ns = None, after_ns = None))]
+#[pyo3(signature = (meta, since_ns, until_ns = None, omitted = HashSet::new()))]
 pub(crate) fn runs_since(
     py: Python<'_>,
     meta: &[u8],
     since_ns: i64,
     until_ns: Option<i64>,
-    after_ns: Option<&Bound<'_, PyDict>>,
+    omitted: HashSet<u64>,
 ) -> PyResult<Vec<(u64, u64)>> {
     let (mut runs, mut is_in_run) = (Vec::<(u64, u64)>::new(), false);
     for event in decode(py, meta, None)? {
-        let mut passes = event.time >= since_ns && until_ns.is_none_or(|until| event.time < until);
-        if let Some(times) = after_ns
-            && let Some(after) = times.get_item(to_full_key(py, event.key.as_deref())?)?
-        {
-            passes &= event.time > after.extract::<i64>()?;
-        }
+        let is_in_range = event.time >= since_ns && until_ns.is_none_or(|until| event.time < until);
+        let passes = is_in_range && !omitted.contains(&event.seq);
         match runs.last_mut() {
             Some(run) if passes && is_in_run => run.1 = event.seq,
             _ => runs.extend(passes.then_some((event.seq, event.seq))),

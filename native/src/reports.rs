@@ -256,3 +256,13 @@ pub(crate) fn report_gaps(
     });
     Ok(gaps.collect())
 }
+
+/// Return the time of `Report.replayed` in a report. None if it has none, or is malformed.
+#[pyfunction]
+pub(crate) fn replayed_since(data: &[u8]) -> Option<i64> {
+    let all = progress::Report::decode(data, (Tag::default(), Tag::default()), None)?;
+    all.into_iter().find_map(|progress| match progress.news {
+        News::Replayed(since) => Some(since),
+        _ => None,
+    })
+}

@@ -7,7 +7,6 @@ import itertools
 import os
 import time
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal
 
@@ -15,7 +14,14 @@ from meshfold_connectors.allowed_path import AllowedPath, PathSetting
 from meshfold_connectors.decoder import READ_BYTES_MAX, MessageDecoder
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.file_rows import ROW_BYTES_MAX, Row, RowFormat, RowParser
-from meshfold_connectors.file_tracker import ENDING_SPAN, FilePosition, FileTracker, SavedFiles, ending_of
+from meshfold_connectors.file_tracker import (
+    ENDING_SPAN,
+    FilePosition,
+    FileTracker,
+    SavedFiles,
+    ending_of,
+    identity_of,
+)
 from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.durations import Duration, positive_ns
@@ -76,6 +82,8 @@ class FileSource:
     """
 
     replays = True
+    #: whether the files have further rows
+    holds_readings = True
 
     def __init__(
         self,
@@ -118,6 +126,7 @@ class FileSource:
         """See `Source.open`."""
         self._decoder.bind(setup)
         self._setup = setup
+        self.holds_readings = True
         self._offset = setup.offset
         # The clock of a file system is coarser.
         saved = _SAVED.decode(setup.offset) if setup.offset else SavedFiles(time.time_ns() - 10**7)
@@ -145,6 +154,12 @@ class FileSource:
         """See `Source.read`."""
         while True:
             items = await uninterrupted(asyncio.to_thread(self._collect))
+            self.holds_readings = any(
+                position.offset < position.size
+                and name not in self._waiting
+                and name not in self._tracker.unreadable
+                for name, position in self._tracker.positions.items()
+            )
             self._report()
             self._report_uploads()
             offset = _SAVED.encode(self._tracker.saved())
@@ -220,9 +235,18 @@ class FileSource:
         parsed = parser.rows(
             data, before, is_final=is_old and start + len(data) == position.size, is_stuck=is_stuck
         )
-        items, rows = self._decoder.decode_batch(
-            itertools.islice(parsed, READ_MAX), partial(self._readings_of, name)
-        )
+        identity = identity_of(name, self._pattern, file, parser.rows_at)
+        offset = start
+
+        def readings_of(row: Row) -> list[Reading]:
+            nonlocal offset
+            readings = self._readings_of(name, row)
+            for reading in readings:
+                reading.position = identity, offset
+            offset += len(row.raw)
+            return readings
+
+        items, rows = self._decoder.decode_batch(itertools.islice(parsed, READ_MAX), readings_of)
         data = data[: sum(len(row.raw) for row in rows)]
         advanced = position.at(file, start + len(data), parser.rows_at) if data or not before else position
         # It may have been truncated while it was read. The next scan then finds out what it is now.

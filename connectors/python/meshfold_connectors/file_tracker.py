@@ -27,7 +27,7 @@ import msgspec
 from meshfold_core.errors import ConfigError
 from meshfold_core.folder import Folder, open_to_read
 
-__all__ = ("ENDING_SPAN", "FilePosition", "FileTracker", "SavedFiles", "ending_of")
+__all__ = ("ENDING_SPAN", "FilePosition", "FileTracker", "SavedFiles", "ending_of", "identity_of")
 
 FILES_MAX: Final = 4096
 #: The bytes that a digest covers, apart from the header of a CSV file.
@@ -128,6 +128,15 @@ def ending_of(data: bytes) -> bytes:
     """Return the digest of the last rows of some data."""
     start = max(data.rfind(b"\n", 0, -ENDING_BYTES_MIN), data.rfind(b"\r", 0, -ENDING_BYTES_MIN))
     return hashlib.blake2s(data[start + 1 :], digest_size=12).digest()
+
+
+def identity_of(name: str, pattern: Sequence[str], file: BinaryIO, rows_at: int) -> str:
+    """Return what a file has in common with its copy on another machine, also after a rotation."""
+    names = (
+        own for own in (name, *_originals(name)) if fnmatch.fnmatchcase(PurePosixPath(own).name, pattern[-1])
+    )
+    first_row = _LINE_END.split(os.pread(file.fileno(), DIGEST_SPAN, rows_at), 1)[0]
+    return f"{next(names, name)} {zlib.crc32(first_row)}"
 
 
 def _digest(file: BinaryIO, start: int, end: int) -> bytes:

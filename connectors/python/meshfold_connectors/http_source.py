@@ -174,6 +174,11 @@ class HttpSource:
         self._failure: Exception | None = None
         self._first: Readings | None = await self._poll()
 
+    @property
+    def holds_readings(self) -> bool:
+        """Whether a poll has further pages."""
+        return self._position.poll is not None or self._first is not None
+
     async def read(self) -> Readings:
         """See `Source.read`."""
         if self._failure is not None:

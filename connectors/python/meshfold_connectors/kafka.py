@@ -189,6 +189,7 @@ class KafkaSource:
         self._decoder.bind(setup)
         #: the next offset, by topic and partition
         self._offsets = _OFFSETS.decode(setup.offset or b"{}")
+        self._has_failover = setup.has_failover
         self._assigned: set[tuple[str, int]] = set()
         #: the messages that were received, and are not decoded yet
         self._received: list[Any] = []
@@ -220,6 +221,9 @@ class KafkaSource:
         offsets = self._offsets.setdefault(committed.topic, {})
         first, end = consumer.get_watermark_offsets(committed, timeout=TIMEOUT_S)
         known = [offset for offset in (offsets.get(committed.partition, -1), committed.offset) if offset >= 0]
+        if not self._has_failover:
+            # The group is further only if the node was restored, which may have lost unsent events.
+            del known[1:]
         start = max((offset for offset in known if offset <= end), default=first)
         name = f"partition {committed.partition} of {committed.topic}"
         if start < first:
@@ -256,7 +260,12 @@ class KafkaSource:
         key = None if message.key() is None else text_or_bytes(message.key())
         has_time, time_ms = message.timestamp()
         time_ns = time_ms * 1_000_000 if has_time and time_ms > 0 else None
-        return self._decoder.decode(message.value(), message.topic(), key, time_ns, message.headers())
+        readings = self._decoder.decode(message.value(), message.topic(), key, time_ns, message.headers())
+        partition = f"{message.topic()}/{message.partition()}"
+        for reading in readings:
+            reading.partition = partition
+            reading.position = partition, message.offset()
+        return readings
 
     async def ack(self) -> None:
         """See `Source.ack`."""

@@ -127,6 +127,7 @@ class OpcUa:
         if timestamp not in _TIMESTAMPS:
             raise ConfigError("timestamp must be source, server or arrival", item="timestamp")
         self._timestamps = _TIMESTAMPS[timestamp]
+        self.stamps_readings = not self._timestamps
         self._every_s = positive_ns(every, "every") / 1e9
         self._password = password
         self._client: Any = None
@@ -138,6 +139,7 @@ class OpcUa:
         self._decoder = MessageDecoder(None)
         self._decoder.bind(dataclasses.replace(setup, on_message=None))
         self._buffer = ReadingBuffer()
+        self._is_converting = False
         self._client = cast("Any", Client)(f"opc.tcp://{endpoint.address}{endpoint.path}", timeout=TIMEOUT_S)
         client = self._client
         self._types = ServerTypes(client)
@@ -250,11 +252,21 @@ class OpcUa:
         """Called by the library when the subscription has ended."""
         self._buffer.fail(ConnectionError(f"the subscription has ended: {change.Status.name}"))
 
+    @property
+    def holds_readings(self) -> bool:
+        """See `StampsReadings`."""
+        return self._buffer.has_readings or self._is_converting
+
+    async def _take(self) -> Readings:
+        readings = await self._buffer.take()
+        self._is_converting = True
+        return readings
+
     async def read(self) -> Readings:
         """See `Source.read`."""
         if self._missing and time.monotonic() > self._resubscribe_s:
             await self._subscribe()
-        readings = await first_of(self._buffer.take(), self._watch())
+        readings = await first_of(self._take(), self._watch())
         for reading in readings.items:
             try:
                 if reading.quality == "good":
@@ -263,6 +275,7 @@ class OpcUa:
                 reading.value = reading.time = None
                 reading.quality = "bad"
                 reading.reason = str(error)
+        self._is_converting = False
         return readings
 
     async def _watch(self) -> Readings:

@@ -127,7 +127,9 @@ class SparkplugHost:
         elif "" not in node.devices:
             self._ask(name)
         elif payload.HasField("seq") and node.seq is not None and payload.seq % 256 != (node.seq + 1) % 256:
-            readings += _bad(node.devices.values(), f"messages of the edge node {name} are missing")
+            readings += _bad(
+                node.devices.values(), f"messages of the edge node {name} are missing", follows_loss=True
+            )
             self._ask(name)
         node.seq = payload.seq if payload.HasField("seq") else None
         if kind == "DDEATH":
@@ -215,6 +217,7 @@ class SparkplugHost:
             for reading in readings:
                 if metric_name in device.types and reading.quality == "good":
                     device.keys[metric_name] = reading.key
+                reading.partition = name
                 yield reading
 
     def _decode(
@@ -267,6 +270,6 @@ def _refused(key: str, error: Exception, raw: bytes) -> Reading:
     return Reading(key=key, quality="refused", reason=str(error), raw=raw)
 
 
-def _bad(devices: Any, reason: str) -> list[Reading]:
+def _bad(devices: Any, reason: str, *, follows_loss: bool = False) -> list[Reading]:
     keys = dict.fromkeys(key for device in devices for key in device.keys.values())
-    return [Reading(key=key, quality="bad", reason=reason) for key in keys]
+    return [Reading(key=key, quality="bad", reason=reason, follows_loss=follows_loss) for key in keys]

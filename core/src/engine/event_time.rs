@@ -258,9 +258,9 @@ impl Engine {
         self.out.late_backlog.take()
     }
 
-    /// Whether this graph's clock has dated all events that the graph has published on a route.
-    pub fn stamps_events(&self, route: usize) -> bool {
-        !self.routes[route].has_given_times
+    /// Return whether the graph has published events with times of their own on a route since the last call.
+    pub fn take_given_times(&mut self, route: usize) -> bool {
+        std::mem::take(&mut self.routes[route].has_given_times)
     }
 
     /// Note that events with times of their own are published on a route.

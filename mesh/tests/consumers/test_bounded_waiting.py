@@ -54,7 +54,7 @@ async def test_at_the_state_limit_the_oldest_windows_become_final_after_a_warnin
     assert not any("STATE_PARTIAL" in event.taints for event in list(results)[len(forced) :])
 
 
-@pytest.mark.parametrize("origin", ["producer", "key"])
+@pytest.mark.parametrize("origin", ["key", "device"])
 async def test_a_device_that_invents_keys_or_origins_stops_no_window_of_another(
     simulated_mesh: SimulatedMesh, origin: Any
 ) -> None:
@@ -63,11 +63,14 @@ async def test_a_device_that_invents_keys_or_origins_stops_no_window_of_another(
     worker, honest, broken = await mesh.start("worker", "truck-1", "truck-2")
     sums = worker.pipe(FUEL).window(width="1m", aggregate=mf.sum_())
     sums.into(RESULTS, name="sums", failover=True, state_bytes=STATE_BYTES)
-    await broken.share(FUEL.of(broken.name), origin=origin).ready()
+    await broken.share(FUEL.of(broken.name)).ready()
     for step in range(12):
         await honest.publish(FUEL.of(honest.name), 1.0, time=start_ns + step * 20 * SECOND)
         keys = [f"invented-{step}-{number}" for number in range(1000)]
-        broken.graph.publish_many(FUEL.of(broken.name), [1.0] * 1000, times=[start_ns] * 1000, keys=keys)
+        route = FUEL.of(broken.name)
+        for key in keys:
+            envelope: Any = {origin: key}
+            broken.graph.publish(route, 1.0, time=start_ns, **envelope)
         await mesh.advance(2)
     own = [event for event in await honest.history(RESULTS) if event.device == honest.name]
     assert [(event.value, list(event.taints)) for event in own if not event.provisional] == [(3.0, [])] * 3

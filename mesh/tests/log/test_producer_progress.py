@@ -13,11 +13,10 @@ import meshfold as mf
 from mesh.tests.log.test_progress_reports import read
 from mesh.tests.support.node_parts import parts_of
 from meshfold.connectors import Reading, Readings
-from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_core.ports.connectors import Setup
 from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.writing import progress_reporter
+from meshfold_mesh.log.writing import progress_reporter, report_schedule
 from meshfold_mesh.protocol.store import SIZE_BYTES_MIN
 
 pytestmark = pytest.mark.slow
@@ -49,7 +48,7 @@ async def start_sums(mesh: SimulatedMesh, name: str, r: mf.Route[int] = LITRES) 
     return await mesh.start((name, app)), values
 
 
-async def test_a_quiet_producer_reports_after_seconds_and_then_once_a_minute(
+async def test_a_quiet_producer_reports_after_seconds_and_then_at_doubling_intervals(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
@@ -59,21 +58,18 @@ async def test_a_quiet_producer_reports_after_seconds_and_then_once_a_minute(
         await mesh.advance(4)
     await mesh.advance(3)
     assert await stored_reports(office) == 1
-    await mesh.advance(120)
-    assert await stored_reports(office) == 3
+    for seconds, reports in ((6, 2), (12, 3), (24, 4), (48, 5)):
+        await mesh.advance(seconds)
+        assert await stored_reports(office) == reports
     assert not (await mesh.status()).problems
-
-    await edge.publish(LITRES, 1, time=time.time_ns())
-    await mesh.advance(70)
-    await mesh.restart("edge")
-    await mesh.advance(70)
-    assert await stored_reports(office) == 3
 
 
 async def test_reports_become_rare_before_they_would_evict_events(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(progress_reporter, "INTERVAL_S", 1.0)
+    monkeypatch.setattr(report_schedule, "QUIET_S", 1.0)
+    monkeypatch.setattr(report_schedule, "GROWTH", 0)
     monkeypatch.setattr(progress_reporter, "COUNT_S", 10.0)
     monkeypatch.setattr(progress_reporter, "STORED_BYTES", SIZE_BYTES_MIN // 40)
     edge, office = await simulated_mesh.start("edge", "office")
@@ -198,32 +194,25 @@ async def test_a_source_with_the_clock_of_its_node_reports_after_its_readings(
     await mesh.until(lambda: sums == [1, 2], within=10)
 
 
-@pytest.mark.parametrize("writer", ["share", "source"])
-async def test_each_key_can_be_an_origin(simulated_mesh: SimulatedMesh, writer: str) -> None:
+@pytest.mark.parametrize("writer", ["publish", "source"])
+async def test_each_device_of_a_node_and_each_key_of_a_source_is_an_origin(
+    simulated_mesh: SimulatedMesh, writer: str
+) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
     _, sums = await start_sums(mesh, "office")
     meter = Meter()
     meter.stamps_readings = False
-    if writer == "share":
-        edge.share(LITRES, origin="key")
-    else:
-        edge.source("meter", meter, into=LITRES, origin="key")
+    if writer == "source":
+        edge.source("meter", meter, into=LITRES)
     start_ns = (time.time_ns() // 10**10 - 100) * 10**10
     for key, value, at_s in [("a", 1, 0), ("b", 10, 1), ("a", 2, 500), ("b", 20, 2), ("b", 40, 500)]:
-        if writer == "share":
-            await edge.publish(LITRES, value, key=key, time=start_ns + at_s * 10**9)
+        if writer == "publish":
+            await edge.publish(LITRES, value, device=key, time=start_ns + at_s * 10**9)
         else:
             meter.waiting.append(Reading(value, key, start_ns + at_s * 10**9))
         await mesh.advance(1)
     assert sums == [1, 30]
-
-
-async def test_an_origin_needs_a_route_with_retention(simulated_mesh: SimulatedMesh) -> None:
-    edge = await simulated_mesh.start("edge")
-    for r in (mf.route("edge/tank/live", int), mf.route("edge/tank/level", int, latest=True)):
-        with pytest.raises(WiringError):
-            edge.share(r, origin="key")
 
 
 async def test_an_appended_event_without_a_time_holds_no_result_back(simulated_mesh: SimulatedMesh) -> None:
@@ -391,7 +380,7 @@ async def test_reports_cross_a_link_and_a_removed_site_stops_counting(simulated_
         await edge.publish(LITRES, 2)
         await mesh.advance(330)
     await mesh.until(lambda: sums == [1, 2], within=120)
-    assert await stored_reports(office, mirror) <= before + 3
+    assert await stored_reports(office, mirror) <= before + 4
 
     await edge.publish(LITRES, 4, until="replicated")
     mesh.kill(edge)

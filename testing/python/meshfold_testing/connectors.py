@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import uuid
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
@@ -81,6 +81,10 @@ class _SourceConnector:
         else:
             self._position = len(self._log.readings)
 
+    @property
+    def holds_readings(self) -> bool:
+        return self._position < len(self._log.readings)
+
     async def read(self) -> Readings:
         log = self._log
         has_readings = asyncio.Event()
@@ -93,6 +97,11 @@ class _SourceConnector:
         finally:
             log.waiters.remove(wake)
         items = log.readings[self._position : self._position + READINGS_MAX]
+        if self.replays:
+            items = [
+                replace(item, position=item.position or (log.id.decode(), offset))
+                for offset, item in enumerate(items, self._position)
+            ]
         self._position += len(items)
         return Readings(items, offset=b"%s:%d" % (log.id, self._position) if self.replays else None)
 

@@ -51,6 +51,12 @@ class Reading:
     :param reason: why the quality is not `good`
     :param raw: the original message, which is preserved if the reading is rejected
     :param traceparent, tracestate: the W3C trace context that the event continues. An invalid one is ignored
+    :param partition: names a sequence of readings that are in the order of their times, such as a Kafka
+        partition. Each has a watermark of its own. By default, each key has one
+    :param position: the file or partition that has its message, and the offset there. By that, or else by
+        `id`, a node that was restored or replaced recognizes the readings that are already stored. Set
+        it only if the source resumes exactly at `Setup.offset`, or else reports what is `missing`
+    :param follows_loss: with a quality of `bad`, whether values of its key were lost. That is a gap
     """
 
     value: Any = None
@@ -62,6 +68,9 @@ class Reading:
     raw: bytes | None = None
     traceparent: str | None = None
     tracestate: str | None = None
+    partition: str | None = None
+    position: tuple[str, int] | None = None
+    follows_loss: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +117,8 @@ class Setup:
     on_message: Callable[[str, bytes | None, Sequence[Reading], str], None] | None = None
     #: limits the memory for each message. A source charges it for all that it decompresses or builds from one
     budget: MessageBudget = field(default_factory=MessageBudget, repr=False, compare=False)
+    #: for a source: whether other nodes may have read further than `offset`
+    has_failover: bool = False
     _secrets: set[str] = field(default_factory=set[str], repr=False)
 
     def reveal(self, secret: Secret) -> str:
@@ -147,6 +158,10 @@ class Source(Protocol):
     The node calls `open`, and then alternates between `read` and `ack`. After any error or timeout, it calls
     `close` and reopens the source after a backoff, indefinitely. All calls run in the node's event loop, so
     they must not block.
+
+    The node reports its clock for a source only while that has read all that there is. A source can state
+    this with an attribute `holds_readings`, which is true while it knows of readings that `read` has not
+    returned yet. Otherwise a backlog ends with a current reading, or when `read` waits for three seconds.
     """
 
     @property
@@ -181,8 +196,8 @@ class Source(Protocol):
 class StampsReadings(Protocol):
     """A source that gives its readings the time of this node's clock, when it receives them.
 
-    The node then reports its progress while the source is quiet, so that the last windows close. It also does
-    that for a source whose readings have no time, which does not need this protocol.
+    Their maximum age is then zero, so the last windows close while the source is quiet. That also holds for
+    a source whose readings have no time, which does not need this protocol.
     """
 
     @property

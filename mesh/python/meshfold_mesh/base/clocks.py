@@ -26,6 +26,8 @@ class HybridClock:
     def __init__(self, physical: Clock) -> None:
         #: The machine's clock.
         self.physical = physical
+        #: The wall clock minus the monotonic clock when other nodes last confirmed the time.
+        self.confirmed_base_ms: int | None = None
         self._last = 0
 
     def now_ms(self) -> int:

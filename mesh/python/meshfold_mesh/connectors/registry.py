@@ -17,7 +17,7 @@ from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_runner import SourceRunner
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
-from meshfold_mesh.log.predecessor_progress import PredecessorProgress
+from meshfold_mesh.log.earlier_runs import EarlierRuns
 from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
@@ -88,7 +88,7 @@ class ConnectorRegistry:
         election = self._election(election_of(options.name)) if options.failover else None
         committer = self._routes.committer
         known_keys = (run.route_keys for run in self._runs.values() if run.route.address == route.address)
-        predecessors = self._me.predecessors if source.replays else None
+        may_repeat = source.replays and not route.local
         run = SourceRunner(
             me=self._me,
             parent=self._scope,
@@ -99,9 +99,7 @@ class ConnectorRegistry:
             options=options,
             route_keys=next(known_keys, SourceKeys()),
             election=election,
-            predecessor=None
-            if predecessors is None
-            else PredecessorProgress(predecessors, self._routes, route),
+            earlier=EarlierRuns(self._me, self._routes, shares[0].writer) if may_repeat else None,
         )
         self._runs[run.name] = run
         run.start()

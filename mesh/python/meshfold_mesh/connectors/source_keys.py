@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from meshfold_core.ports.connectors import Reading
-from meshfold_mesh.connectors.source_store import KEY_BYTES_MAX
+from meshfold_mesh.connectors.source_origins import KEY_BYTES_MAX
 
 __all__ = ("SourceKeys",)
 

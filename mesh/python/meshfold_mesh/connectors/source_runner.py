@@ -3,30 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.model.clocks import SystemClock
-from meshfold_core.ports.connectors import Setup, Source, StampsReadings, TakesSetpoints
+from meshfold_core.ports.connectors import Setup, Source, TakesSetpoints
 from meshfold_mesh.connectors.options import SourceOptions
+from meshfold_mesh.connectors.read_progress import BACKLOG_READINGS, ReadProgress
 from meshfold_mesh.connectors.runner import OPEN_S, ConnectorRunner
 from meshfold_mesh.connectors.setpoints import ServeRequests, SetpointWriter
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_store import SourceStore
 from meshfold_mesh.log.disk.committer import Committer
-from meshfold_mesh.log.predecessor_progress import PredecessorProgress
+from meshfold_mesh.log.earlier_runs import EarlierRuns
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.election import Election
 
 __all__ = ("SourceRunner",)
 
-#: A read that returns this many readings indicates a backlog, so the next read starts immediately.
-BACKLOG_READINGS: Final = 500
 #: Seconds between checks for silent tags.
 CHECK_INTERVAL_S: Final = 1.0
 #: Seconds after which the connection to a device is considered healthy even without readings. Before that,
@@ -51,7 +50,7 @@ class SourceRunner(ConnectorRunner):
         options: SourceOptions,
         route_keys: SourceKeys,
         election: Election | None,
-        predecessor: PredecessorProgress | None,
+        earlier: EarlierRuns | None,
     ) -> None:
         super().__init__(parent, options.name, me.name, options.route, election)
         self._graph = me.graph
@@ -60,7 +59,16 @@ class SourceRunner(ConnectorRunner):
         self._source = source
         self.options = options
         self.route_keys = route_keys
-        self._store = SourceStore(me.graph, committer, shares, options, self._tally, predecessor)
+        self._progress = ReadProgress(source, self._loop.time)
+        self._store = SourceStore(
+            graph=me.graph,
+            committer=committer,
+            shares=shares,
+            options=options,
+            tally=self._tally,
+            progress=self._progress,
+            earlier=earlier,
+        )
         self._setup = Setup(self.name, self._client, self.route)
         self._problems = me.graph.problems.part(self._what, self._redact)
         self._scope.defer(self._problems.close)
@@ -75,6 +83,8 @@ class SourceRunner(ConnectorRunner):
         source = self._source
         store = self._store
         async with self._scope.child("reading") as scope:
+            store.share.reporter.add_source(store.number, self._progress.lag_s)
+            scope.defer(partial(store.share.reporter.remove_source, store.number))
             follows_good = not source.replays or options.silent_s is not None
             begin = partial(store.open, follows_good=follows_good)
             while error := await scope.attempt("state", begin, problem=f"{self._what} cannot start"):
@@ -98,6 +108,7 @@ class SourceRunner(ConnectorRunner):
                     self._client,
                     self.route,
                     store.offset,
+                    has_failover=options.failover,
                     counters=self._tally,
                     problems=self._problems,
                 )
@@ -117,33 +128,23 @@ class SourceRunner(ConnectorRunner):
         self._connected()
         self._store.qualities.restart_silence(self._loop.time())
         writing = [] if setpoints is None else [setpoints.serve(setup)]
-        await first_of(self._read(), self._watch(), *writing)
+        self._progress.connected()
+        try:
+            await first_of(self._read(), self._watch(), *writing)
+        finally:
+            self._progress.disconnected()
 
     async def _read(self) -> None:
-        source = self._source
-        if not isinstance(source, StampsReadings):
-            return await self._save_readings(lambda: False)
-
-        def holds_readings() -> bool:
-            return source.holds_readings or not self._listens
-
-        stamping_sources = self._store.share.stamping_sources
-        stamping_sources.append(holds_readings)
-        try:
-            await self._save_readings(lambda: source.stamps_readings)
-        finally:
-            stamping_sources.remove(holds_readings)
-
-    async def _save_readings(self, is_stamped: Callable[[], bool]) -> None:
         loop = self._loop
         while True:
             self._listens = True
+            self._progress.begin_read()
             readings = await self._source.read()
+            self._progress.end_read()
             self._listens = False
             began_s = loop.time()
             await self._store.prepare(readings, self._scope)
-            await self._store.save(readings, is_stamped=is_stamped())
-            self._store.report_unknown_keys(self._problems)
+            await self._store.save(readings, is_stamped=getattr(self._source, "stamps_readings", False))
             self.route_keys.record(self.name, readings.items)
             async with asyncio.timeout(OPEN_S):
                 await self._source.ack()
@@ -171,6 +172,7 @@ class SourceRunner(ConnectorRunner):
                     self._loop.time() - silent_s, reason, SystemClock.wall_ns()
                 )
                 await self._store.save_changes(silent)
+            await self._store.end_backlog()
             self._report()
 
     def _report(self) -> None:

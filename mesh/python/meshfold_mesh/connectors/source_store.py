@@ -19,25 +19,26 @@ from meshfold_core.errors import MeshfoldError, QueueFull, WiringError, WouldBlo
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.envelope import Envelope
-from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.quality_tracker import QualityChange, QualityTracker
+from meshfold_mesh.connectors.read_progress import ReadProgress
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
+from meshfold_mesh.connectors.source_origins import KEY_BYTES_MAX, SourceOrigins, is_valid_key
+from meshfold_mesh.connectors.source_repeats import SourceRepeats
 from meshfold_mesh.log.disk.committer import Committer
-from meshfold_mesh.log.predecessor_progress import PredecessorProgress
+from meshfold_mesh.log.earlier_runs import EarlierRuns
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
 
-__all__ = ("KEY_BYTES_MAX", "SourceStore")
+__all__ = ("SourceStore",)
 
 #: A value must fit into a frame. A larger one would be dropped after its source has acknowledged it.
 VALUE_BYTES_MAX: Final = 512 * 1024
 PAYLOAD_BYTES_MAX: Final = 256 * 1024
-KEY_BYTES_MAX: Final = 255
 _NUMBERS: Final = (float, int)
 _INVALID: Final = (MeshfoldError, ValueError, TypeError, OverflowError)
 _GOOD_TAGS: Final = Codec("source.good_tags", list[str | None])
@@ -47,6 +48,9 @@ class _SavedSource(msgspec.Struct, array_like=True):
     offset: bytes | None = None
     #: when the last readings were saved; 0 before the first
     read_ns: int = 0
+    #: see `SourceRepeats`
+    caught_up_ns: int = 0
+    has_read: bool = False
 
 
 _SOURCE: Final = Codec("source.state", _SavedSource)
@@ -57,19 +61,21 @@ class SourceStore:
 
     :param shares: the publishers of its route and of the two companion routes
     :param tally: counts the readings that were `published`, `repeated`, `refused` or `not_good`
-    :param predecessor: if the source may deliver readings again that a retired node has stored
+    :param earlier: if the source may deliver readings again that the broker has
     """
 
     def __init__(
         self,
+        *,
         graph: Graph,
         committer: Committer,
         shares: Sequence[DurablePublisher],
         options: SourceOptions,
         tally: Counter[str],
-        predecessor: PredecessorProgress | None,
+        progress: ReadProgress,
+        earlier: EarlierRuns | None,
     ) -> None:
-        self._predecessor = predecessor
+        self._progress = progress
         self._graph = graph
         self._committer = committer
         # All sources lock the publishers in the same order, to avoid deadlocks.
@@ -85,9 +91,13 @@ class SourceStore:
         self._ids = RecentIds("", options.ids_max, ())
         self.qualities = QualityTracker(follows_good=False)
         self.last_rejection = ""
-        #: see `PredecessorProgress.report_unknown_key`
-        self._has_unknown_key = False
-        self._is_stamped = False
+        self._origins = SourceOrigins(options, self.share, progress)
+        self._repeats = None if earlier is None else SourceRepeats(options.name, earlier, self._origins.gaps)
+        self._origins.writer.replays = earlier is not None
+        self._is_successor = earlier is not None and earlier.replaced_ns > 0
+        # After a crash, a row that was sent and not written would look like one that a restore has lost.
+        self.share.outbox.send_early = False
+        self.number = self._origins.writer.source
 
     @property
     def offset(self) -> bytes | None:
@@ -116,21 +126,13 @@ class SourceStore:
         good = await store.get(f"{self._key}/good") if follows_good else None
         tags = _GOOD_TAGS.decode(good) if good else []
         self.qualities = QualityTracker(follows_good=follows_good, good=tags)
-        if self._predecessor is not None:
-            await self._predecessor.load()
+        if self._repeats is not None:
+            self._repeats.caught_up_ns = self._saved.caught_up_ns
 
     async def prepare(self, readings: Readings, scope: Scope) -> None:
-        """Wait until it knows which of the readings a retired node has stored."""
-        if (predecessor := self._predecessor) is None or predecessor.is_known:
-            return
-        now_ns = SystemClock.wall_ns()
-        for reading in readings.items:
-            try:
-                time_ns = self._options.checked_time(reading.time, now_ns)
-            except _INVALID:
-                continue
-            if time_ns is not None and time_ns <= predecessor.until_ns:
-                return await predecessor.fetch(scope)
+        """Wait until it knows which of the readings earlier runs have stored."""
+        if self._repeats is not None:
+            await self._repeats.prepare(readings, scope)
 
     async def save(self, readings: Readings, *, is_stamped: bool = False) -> None:
         """Publish readings, and wait without a timeout until they are on disk.
@@ -138,22 +140,26 @@ class SourceStore:
         :param is_stamped: whether their times are from this node's clock
         :raises WiringError: if the program has closed the bridge of one of the source's routes
         """
-        self._is_stamped = is_stamped
+        self._origins.is_stamping = is_stamped
         await poll_until(
-            lambda: all(share.state == "closed" or share.writer.can_seal for share in self._shares)
+            lambda: all(
+                share.state == "closed" or (share.outbox.is_open and share.writer.can_seal)
+                for share in self._shares
+            )
         )
         await (await self._submit(readings, ())).wait()
-
-    def report_unknown_keys(self, problems: Problems) -> None:
-        """Warn if a retired node may have stored the last readings under other keys."""
-        if self._has_unknown_key and self._predecessor is not None:
-            self._has_unknown_key = False
-            self._predecessor.report_unknown_key(problems)
 
     async def save_changes(self, changes: Sequence[QualityChange]) -> None:
         """Publish quality changes. They are saved with the next transaction."""
         if changes and self._closed_share() is None:
             await self._submit(None, changes)
+
+    async def end_backlog(self) -> None:
+        """State that the source has caught up, if a pause shows that."""
+        if self._repeats is not None and self._progress.has_paused:
+            self._repeats.record_caught_up(SystemClock.wall_ns())
+        if self._origins.has_caught_up and self._closed_share() is None:
+            await self._submit(None, ())
 
     async def _submit(self, readings: Readings | None, changes: Sequence[QualityChange]) -> asyncio.Event:
         """Run a transaction that is shielded from cancellation, because published events cannot be withdrawn.
@@ -167,6 +173,8 @@ class SourceStore:
 
     async def _transaction(self, readings: Readings | None, changes: list[QualityChange]) -> asyncio.Event:
         async with self._holding():
+            # These are the events of `publish`.
+            await poll_until(lambda: self.share.state == "closed" or self.share.seal_held())
             self._require_open()
             if readings is not None:
                 changes += await self._take_all(readings)
@@ -175,6 +183,7 @@ class SourceStore:
                 await self._publish(self._quality, quality, key=change.key, time=change.time_ns)
             await self._seal()
             self._require_open()
+            self._origins.report_after()
             values = self._ids.take_values() | {self._key: _SOURCE.encode(self._saved)}
             if changes:
                 values[f"{self._key}/good"] = _GOOD_TAGS.encode(self.qualities.good)
@@ -188,10 +197,11 @@ class SourceStore:
             yield
 
     async def _seal(self) -> None:
+        self._origins.report_before()
         await poll_until(
             lambda: all(
                 share.state == "closed"
-                or share.seal_held("key" if share is self.share and not self._is_stamped else None)
+                or share.seal_held(self._origins.writer if share is self.share else None)
                 for share in self._shares
             )
         )
@@ -211,6 +221,9 @@ class SourceStore:
         now_ns = SystemClock.wall_ns()
         now_s = asyncio.get_running_loop().time()
         changes: list[QualityChange] = []
+        self._origins.begin(readings, now_ns)
+        if self._is_successor and not self._saved.has_read:
+            self._origins.record_replay(readings)
         if readings.missing:
             changes += self.qualities.lose_all(readings.missing, self.read_ns or now_ns)
         if None in self.qualities.not_good and any(item.key is not None for item in readings.items):
@@ -220,8 +233,16 @@ class SourceStore:
         while (obstacle := self._publish_run(remaining, changes, now_ns, now_s)) is not None:
             if change := await self._resolve(*obstacle, now_ns, now_s):
                 changes.append(change)
+        self._origins.end()
         offset = self.offset if readings.offset is None else readings.offset
-        self._saved = _SavedSource(offset, now_ns)
+        if self._repeats is not None and self._progress.says_drained:
+            self._repeats.record_caught_up(now_ns)
+        self._saved = _SavedSource(
+            offset,
+            now_ns,
+            0 if self._repeats is None else self._repeats.caught_up_ns,
+            self._saved.has_read or bool(readings.items),
+        )
         return changes
 
     def _publish_run(
@@ -234,9 +255,8 @@ class SourceStore:
         route = self._options.route
         publish = self._graph.try_publish
         published = 0
-        timed = 0
-        stored_ns = {} if self._predecessor is None else self._predecessor.times_ns
-        newest_ns = -1 if self._predecessor is None else self._predecessor.newest_ns
+        record = self._origins.record
+        repeats = self._repeats
         # The readings of one response share their time.
         time = time_ns = None
         good_ns = now_ns
@@ -254,14 +274,12 @@ class SourceStore:
                         time = reading.time
                         time_ns = self._options.checked_time(time, now_ns)
                         good_ns = self._good_since(time_ns, now_ns)
-                    if stored_ns and time_ns is not None and time_ns <= newest_ns:
-                        if time_ns <= stored_ns.get(key, -1):
+                    if reading.quality == "good":
+                        if repeats is not None and repeats.is_repeat(reading, time_ns, now_ns):
                             self._tally["repeated"] += 1
                             continue
-                        self._has_unknown_key |= key not in stored_ns and reading.quality == "good"
-                    if reading.quality == "good":
                         _check_size(route, reading.value)
-                        publish(
+                        event = publish(
                             route,
                             reading.value,
                             key=key,
@@ -270,10 +288,11 @@ class SourceStore:
                             tracestate=reading.tracestate,
                         )
                         published += 1
-                        timed += time_ns is not None
+                        record(reading, event.seq, time_ns, repeats.digest if repeats else b"")
                         change = self.qualities.heard(key, now_s, good_ns)
                     else:
                         self._tally["not_good"] += 1
+                        self._origins.record_not_good(reading)
                         change = self.qualities.failed(
                             QualityChange(key, reading.quality, reading.reason, time_ns)
                         )
@@ -285,7 +304,6 @@ class SourceStore:
         finally:
             self._tally.update(+Counter(published=published))
             self._attributions[route.address].count(published)
-            self.share.stamped_by_sources += published if self._is_stamped else published - timed
 
     async def _resolve(
         self, reading: Reading, reason: str | None, now_ns: int, now_s: float
@@ -294,7 +312,7 @@ class SourceStore:
         if reason is None:
             time_ns = self._options.checked_time(reading.time, now_ns)
             try:
-                await self._publish(
+                seq = await self._publish(
                     self._options.route,
                     reading.value,
                     key=reading.key,
@@ -306,7 +324,7 @@ class SourceStore:
                 reason = str(error)
             else:
                 self._tally["published"] += 1
-                self.share.stamped_by_sources += self._is_stamped or time_ns is None
+                self._origins.record(reading, seq, time_ns, self._repeats.digest if self._repeats else b"")
                 return self.qualities.heard(reading.key, now_s, self._good_since(time_ns, now_ns))
         await self._reject(reading, reason)
         return None
@@ -316,6 +334,7 @@ class SourceStore:
         return time_ns if time_ns and time_ns > self.read_ns else now_ns
 
     async def _reject(self, reading: Reading, reason: str) -> None:
+        self._origins.record_rejected(reading)
         payload = ascii(reading.value).encode() if reading.raw is None else reading.raw
         record = RefusedRecord(
             self._options.name, _printable(reason), payload[:PAYLOAD_BYTES_MAX], len(payload)
@@ -325,13 +344,14 @@ class SourceStore:
         self._tally["refused"] += 1
         self.last_rejection = record.reason
 
-    async def _publish(self, route: Route[Any], value: object, **envelope: Unpack[Envelope]) -> None:
+    async def _publish(self, route: Route[Any], value: object, **envelope: Unpack[Envelope]) -> int:
         try:
-            self._graph.try_publish(route, value, **envelope)
+            event = self._graph.try_publish(route, value, **envelope)
         except (WouldBlock, QueueFull):
             await self._seal()
-            await self._graph.apublish(route, value, **envelope)
+            event = await self._graph.apublish(route, value, **envelope)
         self._attributions[route.address].count()
+        return event.seq
 
 
 def _check_size(route: Route[Any], value: object) -> None:
@@ -340,9 +360,7 @@ def _check_size(route: Route[Any], value: object) -> None:
 
 
 def _check_key(key: object) -> None:
-    if key is not None and not (
-        isinstance(key, str) and key.isprintable() and len(key.encode()) <= KEY_BYTES_MAX
-    ):
+    if not is_valid_key(key):
         raise WiringError(f"its key is not a printable string of at most {KEY_BYTES_MAX} bytes", item="key")
 
 

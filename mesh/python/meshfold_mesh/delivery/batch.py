@@ -63,6 +63,8 @@ class Batch(msgspec.Struct, frozen=True):
     #: If it was joined from several frames and has sampled events: the last sequence number, `hlc` and
     #: `stored_ns` of each frame.
     frame_times: tuple[tuple[int, int, int], ...] = ()
+    #: See `EntryHeader.offsets`.
+    offsets: bytes = b""
     #: The gaps of its producer that the reader has found before it, or that it fills. A reader of ranges also
     #: finds those that it has skipped.
     gaps: tuple[Gap, ...] = ()

@@ -15,14 +15,11 @@ from meshfold_mesh.base.forks import check_process
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import Supervised
 
-__all__ = ("Bridge", "Level", "OriginKind", "Publisher")
+__all__ = ("Bridge", "Level", "Publisher")
 
 T = TypeVar("T")
 Level = Literal["local", "broker", "processed", "replicated"]
 LEVELS = get_args(Level)
-#: What has a watermark of its own on a durable route: its producer, or each of its keys.
-OriginKind = Literal["producer", "key"]
-ORIGIN_KINDS = get_args(OriginKind)
 
 
 class Bridge(Supervised, ABC):

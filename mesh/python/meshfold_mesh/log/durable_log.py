@@ -40,6 +40,7 @@ from meshfold_mesh.log.client.store_watch import StoreWatch
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.resealer import Resealer
+from meshfold_mesh.log.disk.restores import Restores
 from meshfold_mesh.log.entry import (
     EntryHeader,
     EntryRows,
@@ -147,6 +148,7 @@ class DurableLog:
         scope: Scope,
     ) -> None:
         self._me = me
+        self.restores = Restores(me)
         self._trust = trust
         self._sealing = sealing
         self._connection = connection

@@ -29,6 +29,7 @@ __all__ = (
     "ANY_SCHEMA",
     "ENTRY_BYTES_MAX",
     "LABEL_HEADER",
+    "OFFSET_BYTES",
     "PROGRESS_SCHEMA",
     "REFILL_HEADER",
     "RETIREMENT_SEQ",
@@ -39,10 +40,12 @@ __all__ = (
     "ProducerId",
     "Sealable",
     "Sections",
+    "announcement_batch",
     "constant_part",
     "events_in",
     "fill_entries",
     "group_in",
+    "is_announcement",
     "is_for_reader",
     "is_progress",
     "is_replaceable",
@@ -61,6 +64,8 @@ LABEL_HEADER: Final = "Mf-Label"
 REFILL_HEADER: Final = "Mf-Refill"
 #: The schema id of frames that hold a snapshot instead of events.
 SNAPSHOT_SCHEMA: Final = b"snapshot"
+#: The size of each digest in `EntryHeader.offsets`.
+OFFSET_BYTES: Final = 8
 MAC_BYTES: Final = 16
 TICKETS_CACHED: Final = 256
 PRODUCERS_CACHED: Final = 4096
@@ -73,9 +78,13 @@ ROWS_NUMBER_MAX: Final = 2**62
 _ENVELOPE: Final = struct.Struct(">QB")
 #: Added to the length of the producer id if a description follows it.
 _DESCRIBED: Final = 128
+#: Added if offsets follow that.
+_WITH_OFFSETS: Final = 1
 #: The `first_seq` of a replaceable progress report.
 _REPLACEABLE: Final = 2
-#: That of a report in which a voter names retired writers.
+#: That of a report which is not a row of an outbox.
+_ANNOUNCEMENT: Final = 3
+#: That of one in which a voter names retired writers.
 RETIREMENT_SEQ: Final = 4
 #: The bits that hold the length of the producer id, and those that announce the two parts of a position.
 _ID_BITS: Final = 24
@@ -125,6 +134,16 @@ def progress_batch(content: bytes, *, is_replaceable: bool = False) -> Sections:
     :param is_replaceable: whether the next such report of its signer on the route makes it unnecessary
     """
     return Sections(_REPLACEABLE if is_replaceable else 1, 0, content, b"")
+
+
+def announcement_batch(content: bytes) -> Sections:
+    """Like `progress_batch`, for a report that a sender adds to the rows of its outbox."""
+    return Sections(_ANNOUNCEMENT, 0, content, b"")
+
+
+def is_announcement(header: Header) -> bool:
+    """Return whether a frame has such a report. It is newer than the rows that follow it."""
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq == _ANNOUNCEMENT
 
 
 def is_replaceable(header: Header) -> bool:
@@ -191,6 +210,8 @@ class EntryHeader(NamedTuple):
     #: The description of the batch's schema, if the voters did not have it when the frame was created.
     description: bytes = b""
     position: ProducerPosition | None = None
+    #: For each event of a source that replays: a digest of its offset there, or zeros.
+    offsets: bytes = b""
 
     def wrap(self, meta: bytes) -> bytes:
         """Return the metadata section of the frame."""
@@ -200,6 +221,9 @@ class EntryHeader(NamedTuple):
         if self.description:
             size |= _DESCRIBED
             fields += len(self.description).to_bytes(2) + self.description
+        if self.offsets:
+            size |= _WITH_OFFSETS
+            fields += (len(self.offsets) // OFFSET_BYTES).to_bytes(2) + self.offsets
         if (position := self.position) is not None:
             if position.incarnation:
                 size |= _WITH_EVENT
@@ -217,7 +241,7 @@ class EntryHeader(NamedTuple):
         if len(section) < _ENVELOPE.size:
             raise FrameRejected("short", "a stored frame without its envelope")
         token, size = _ENVELOPE.unpack_from(section)
-        id_bytes = size & ~(_DESCRIBED | _WITH_EVENT | _WITH_TIME)
+        id_bytes = size & ~(_DESCRIBED | _WITH_OFFSETS | _WITH_EVENT | _WITH_TIME)
         if id_bytes not in (0, 16, 24):
             raise FrameRejected("format", "a producer id that has neither 16 nor 24 bytes")
         start = end = _ENVELOPE.size + id_bytes
@@ -226,6 +250,11 @@ class EntryHeader(NamedTuple):
             start += 2
             end = start + int.from_bytes(section[end:start])
         description = section[start:end]
+        offsets = b""
+        if size & _WITH_OFFSETS:
+            start = end + 2
+            end = start + OFFSET_BYTES * int.from_bytes(section[end:start])
+            offsets = section[start:end]
         event_at = end
         end += bool(size & _WITH_EVENT) * _EVENT.size + bool(size & _WITH_TIME) * _TIME.size
         if end > len(section):
@@ -234,7 +263,7 @@ class EntryHeader(NamedTuple):
         if size & _WITH_TIME:
             incarnation, seq = _EVENT.unpack_from(section, event_at) if size & _WITH_EVENT else (b"", 0)
             position = ProducerPosition(_TIME.unpack_from(section, end - _TIME.size)[0], incarnation, seq)
-        return cls(token, producer_id, description, position), section[end:]
+        return cls(token, producer_id, description, position, offsets), section[end:]
 
     def ids(self, header: Header) -> tuple[bytes, bytes]:
         """Return the producer and the incarnation of the events in the frame with this header."""

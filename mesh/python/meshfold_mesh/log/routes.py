@@ -98,6 +98,7 @@ class DurableRoutes:
         self._merges: dict[str, Bridge] = {}
         self._replays = itertools.count()
         self._scope = scope.child("bridges")
+        scope.defer(self.earlier.stop)
         # The readers close first, and then what they have caused is stored.
         for table in (self._shares, self._reads, self._merges):
             scope.defer(partial(_close_together, table))

@@ -43,6 +43,7 @@ class ThisNode:
         self.clock: Final = HybridClock(SystemClock())
         #: wall clock at the start, ms
         self.started_ms: Final = self.clock.now_ms()
+        self.started_mono_ms: Final = self.clock.mono_ms()
         self.budgets: Final = Budgets(name, self.clock)
         self.reporting: Final = ReportingRate()
         self.shutdown: Final = Shutdown(context.shutdown_timeout_s)

@@ -18,20 +18,23 @@ from typing import Any, Final, NamedTuple, TypeVar
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import EncodeError, Fenced, QueueFull, TooLarge, TransportTimeout, WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
-from meshfold_core.model.route import Route
+from meshfold_core.model.route import Route, max_age_ns
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.outputs import BATCH_BYTES_MAX, Outputs
-from meshfold_mesh.log.entry import EntryHeader, ProducerId, Sealable
+from meshfold_mesh.log.entry import EntryHeader, ProducerId
 from meshfold_mesh.log.history.used_numbers import UsedNumbers
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.routes import DurableRoutes
-from meshfold_mesh.log.writing.sealing_queue import with_origins
+from meshfold_mesh.log.writing.sealing_queue import with_meta
 from meshfold_mesh.log.writing.writer import RouteWriter
+from meshfold_mesh.log.writing.writer_clock import is_bounded
+from meshfold_mesh.node.append_reporter import AppendReporter
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.telemetry.recorder import Recorder
-from meshfold_native import Batch, format_level_of, restore, set_format_level
+from meshfold_native import Batch, format_level_of, restore, set_batch_origins, set_format_level
 
 __all__ = ("Appender", "AppendingToken", "check_append")
 
@@ -105,6 +108,7 @@ class _Output:
     scope: Scope
     writer: RouteWriter
     used: UsedNumbers
+    reporter: AppendReporter
     #: the producer group in which this node writes for tokens, as of an `AppendingToken.version`
     group: bytes = b""
     version: str = ""
@@ -115,6 +119,7 @@ class _Output:
         return known is route or (
             known == route
             and known.secrecy == route.secrecy
+            and known.max_age == route.max_age
             and ShareOptions.of(known) == ShareOptions.of(route)
         )
 
@@ -221,7 +226,11 @@ class Appender:
                 await scope.close()
                 raise
             used = UsedNumbers(route, self._durable.scanner, scope)
-            output = self._outputs[route.address] = _Output(scope, outputs.writers[route.address], used)
+            writer = outputs.writers[route.address]
+            reporter = AppendReporter(writer)
+            scope.spawn("reporting progress", reporter.run())
+            scope.defer(reporter.close)
+            output = self._outputs[route.address] = _Output(scope, writer, used, reporter)
             return output
 
     def _add_unnamed(
@@ -286,12 +295,19 @@ class Appender:
         producer_id: ProducerId,
         batch: Batch,
     ) -> None:
-        sealed: Sealable = batch
-        if not _has_times(records):
+        if _has_times(records):
+            bounded = is_bounded(max_age_ns(route.max_age))
+            meta = set_batch_origins(
+                batch.meta, "device", published_ns=SystemClock.wall_ns(), bounded=bounded
+            )
+            self._outputs[route.address].reporter.record_events(producer_id)
+        else:
             # The caller waits for the broker, so the times are those of storing. As an origin, a caller
             # that never returns would delay results for days.
-            sealed = with_origins(batch, "none")
-        writer.staged.append(writer.seal(sealed, EntryHeader(0, producer_id), route.schema.id))
+            meta = set_batch_origins(batch.meta, "none")
+        writer.staged.append(
+            writer.seal(with_meta(batch, meta), EntryHeader(0, producer_id), route.schema.id)
+        )
         self._durable.committer.wake()
 
     def _encode(

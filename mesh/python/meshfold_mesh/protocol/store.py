@@ -215,6 +215,8 @@ class DeclareResponse(Record, frozen=True):
     last_run: int = 0
     #: the secrecy that the voters have admitted
     secrecy: str = ""
+    #: the time of the newest row of this writer that has not expired, by its own clock
+    last_row_ms: int = 0
 
     def admits(self, route: Route[Any]) -> bool:
         """Return whether the voters have admitted the schema and the secrecy of a route."""

@@ -143,6 +143,8 @@ class ClockCheck:
         offsets = {tag: offset for tag, offset in zip(asked, answers, strict=True) if offset is not None}
         self._compared_ms = base_ms
         self.offsets = {other.name: offsets[other.tag] for other in others if other.tag in offsets}
+        if self.confirmed:
+            self._clock.confirmed_base_ms = base_ms
         self._differing = {
             tag: _Differing(other.name, offsets[tag])
             for tag, other in suspects.items()

@@ -16,7 +16,14 @@ from meshfold_core.errors import FrameRejected, MeshfoldError
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, is_replaceable, is_retirement, pack, unpack
+from meshfold_mesh.log.entry import (
+    PROGRESS_SCHEMA,
+    SNAPSHOT_SCHEMA,
+    is_replaceable,
+    is_retirement,
+    pack,
+    unpack,
+)
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites.channel import Channel
@@ -170,6 +177,8 @@ class ChannelExporter:
                 # A report that followed it would reopen the origins of its producer.
                 kept += [*self._reports.values(), pair]
                 self._reports = {}
+            elif header.schema_id == PROGRESS_SCHEMA and header.sender_tag in self._reports:
+                kept += [self._reports.pop(header.sender_tag), pair]
             else:
                 kept.append(pair)
         if self._reports and self._journal.lag_ms(self._channel) <= REPORT_LAG_MS:

@@ -67,6 +67,7 @@ class DiskCheckpoints(Checkpoints):
         self._committer = committer
         self._task = task
         self._outputs = outputs
+        self.writers = outputs.writers
         self._key = f"checkpoint of {task.text}"
         self._cipher = AtRestCipher(me.keys, self._key.encode())
         self.producer_id = ProducerId.of_task(task, failover=False)

@@ -109,6 +109,9 @@ class Outputs:
                     because="step",
                 )
         await poll_until(lambda: all(self.writers[output.address].can_seal for output in outputs))
+        for output in outputs:
+            if (announcements := self.writers[output.address].announcements) is not None:
+                announcements.add_task(producer_id)
         return [
             self.writers[output.address].seal(
                 output, EntryHeader(0, producer_id, position=output.position), output.schema_id

@@ -21,8 +21,8 @@ from meshfold_mesh.consumers.pipelines.live_inputs import subscribe
 from meshfold_mesh.consumers.pipelines.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
-from meshfold_mesh.consumers.pipelines.replacement import Replacement
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
@@ -226,7 +226,7 @@ class GraphDefinition(TaskDefinition):
                 clock,
                 context.diagnostics.problems,
                 shares=producer_shares(context, spec.name, checkpoints),
-                replacement=await Replacement.load(context, spec, checkpoints),
+                repeats=ResultRepeats.of(context, spec, checkpoints, supersedes=head.is_recomputing),
             )
         )
         context.me.apply_format_level(graph.graph)

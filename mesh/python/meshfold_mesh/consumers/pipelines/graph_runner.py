@@ -448,7 +448,7 @@ class GraphRunner(TaskRunner):
             elif self.inputs.caught_up:
                 # No event is left that could have caused a crash, so probing can end.
                 steps.caught_up()
-            if self.state.rewind or self.state.backfill or self.state.omits_stored:
+            if self.state.rewind or self.state.backfill:
                 # Check without an item, too: the last events to replay may have expired.
                 async with steps.between_steps:
                     self._rewinder.end_if_replayed()

@@ -1,18 +1,16 @@
-"""Drops the results of a rewind that are before its event time, and those that a retired node has stored.
+"""Drops the results of a rewind that are before its event time, and those that are already stored.
 
-Readers count a gap in the sequence numbers as a loss, so the remaining results are renumbered. The graph runs
+Readers count a gap in the sequence numbers as a loss, so the remaining results are renumbered. A rewind runs
 under a temporary incarnation, so that a dropped parent never has the id of a published event.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from meshfold_core.model.keys import FullKey
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_native import renumber_batch, runs_since
@@ -29,7 +27,7 @@ class ResultFilter:
     :param since_ns: the time of the first published result of each output
     :param incarnation: that of the published results
     :param numbers: the last published sequence number of each route, by address
-    :param stored_ns: see `Replacement.stored_ns`
+    :param graph_incarnation: that of the results in the graph
     """
 
     def __init__(
@@ -37,10 +35,9 @@ class ResultFilter:
         since_ns: Mapping[Route[Any], int],
         incarnation: bytes,
         numbers: Mapping[str, int],
-        stored_ns: Mapping[str, dict[FullKey, int]],
+        graph_incarnation: bytes,
     ) -> None:
-        self._stored_ns = stored_ns
-        self.graph_incarnation = os.urandom(8)
+        self.graph_incarnation = graph_incarnation
         self.numbers = {route.address: numbers.get(route.address, 0) for route in since_ns}
         self._since_ns = {route.address: ns for route, ns in since_ns.items()}
         self._incarnations = self.graph_incarnation, incarnation
@@ -48,22 +45,20 @@ class ResultFilter:
         #: by route tag: the first and the last number in the graph, and the first published number
         self._runs: dict[bytes, list[tuple[int, int, int]]] = {route.tag: [] for route in since_ns}
 
-    def apply(self, outputs: Sequence[OutputBatch]) -> list[OutputBatch]:
-        """Return what is published of the outputs of one checkpoint."""
+    def apply(self, outputs: Sequence[OutputBatch], repeats: Sequence[set[int]]) -> list[OutputBatch]:
+        """Return what is published of the outputs of one checkpoint, given the numbers to omit in each."""
         # All are numbered first, because a result may be the parent of one on another route.
-        numbered = [self._numbered(output) for output in outputs]
+        numbered = [self._numbered(*pair) for pair in zip(outputs, repeats, strict=True)]
         published = [self._encoded(output) for output in numbered if output.count]
         for runs in self._runs.values():
             del runs[:-RUNS_MAX]
         return published
 
-    def _numbered(self, output: OutputBatch) -> OutputBatch:
+    def _numbered(self, output: OutputBatch, repeats: set[int]) -> OutputBatch:
         address = output.address
         runs = self._runs[self._tags[address]]
         before = self.numbers[address]
-        for first, last in runs_since(
-            output.meta, self._since_ns[address], None, self._stored_ns.get(address)
-        ):
+        for first, last in runs_since(output.meta, self._since_ns[address], None, repeats):
             if runs and runs[-1][1] + 1 == first:
                 runs[-1] = runs[-1][0], last, runs[-1][2]
             else:

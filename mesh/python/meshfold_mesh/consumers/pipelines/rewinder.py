@@ -203,15 +203,13 @@ class Rewinder:
         self._restart(b"")
 
     def end_if_replayed(self) -> None:
-        """End the rewind, the backfill or the `omits_stored` of this run if nothing is left to replay."""
+        """End the rewind or the backfill of this run if nothing is left to replay."""
         if self._steps.has_stopped:
             return
         if self._state.rewind is not None:
             self._check_rewind(self._state.rewind)
         elif self._state.backfill is not None:
             self._check_backfill(self._state.backfill)
-        elif self._state.replacement is not None and self._state.replacement.is_over(self._state.head.marks):
-            self._restart(self._inputs.encoded_offset())
 
     def _check_backfill(self, backfill: Rewind) -> None:
         """Catching up does not end it, because windows from before its time can still be open."""

@@ -104,8 +104,8 @@ class StepRunner:
 
         Return whether the step was announced in a commit. It raises the errors of `commit`.
         """
-        if self._graph.replacement is not None and item.events:
-            await self._graph.replacement.prepare(item.events)
+        if self._graph.repeats is not None:
+            await self._graph.repeats.prepare(item.events)
         if self.has_stopped:
             return False
         if paused_s := self._graph.paused_s:

@@ -30,9 +30,9 @@ from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import lookbacks, rebuilt_from
-from meshfold_mesh.consumers.pipelines.replacement import Replacement
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_planner import CrashProbe
 from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
@@ -215,7 +215,7 @@ class TaskGraph:
         problems: Problems | None = None,
         *,
         shares: ProducerShares | None = None,
-        replacement: Replacement | None = None,
+        repeats: ResultRepeats | None = None,
     ) -> None:
         saved = checkpoints.state.joined() if has_run(checkpoints.state.parts) else {}
         self.spec = spec
@@ -238,9 +238,7 @@ class TaskGraph:
         #: The backfill of this run.
         self.backfill = head.backfill if rewind is None or rewind.is_reset else None
         replay = self.backfill or rewind
-        self.replacement = replacement
-        #: Whether this run filters its results only because of that.
-        self.omits_stored = replacement is not None and not (replay or replacement.is_over(head.marks))
+        self.repeats = repeats
         head.is_replaying |= bool(self._new_inputs) or not head.offset
         self._filter = self._result_filter()
         graph = Graph(
@@ -301,14 +299,11 @@ class TaskGraph:
             head.marks.add_gap(skips_until_ns, self.lookbacks(skipped))
 
     def _prepare_replay(self) -> None:
-        if self.replacement is not None:
-            self.replacement.attach(self.graph, self.head.first_inputs_ns)
+        if self.repeats is not None:
+            self.repeats.attach(self.graph, self.head.first_inputs_ns, self.head.marks.newest)
 
     def _result_filter(self) -> ResultFilter | None:
         times = [own.since_ns for own in (self.backfill, self.rewind) if own and own.since_ns is not None]
-        stored_ns = {} if self.replacement is None else self.replacement.stored_ns
-        if stored_ns and (self.omits_stored or self.rewind):
-            times.append(ALL_TIMES)
         if not times:
             return None
         continued = self.rewind.continued if self.rewind is not None and self.backfill is None else {}
@@ -316,7 +311,7 @@ class TaskGraph:
             route: min(max(times), continued.get(route.address, END_OF_TIME_NS))
             for route in self.spec.outputs
         }
-        return ResultFilter(since_ns, self.head.incarnation, self.head.numbers, stored_ns)
+        return ResultFilter(since_ns, self.head.incarnation, self.head.numbers, os.urandom(8))
 
     def _apply_since(self, now_ns: int) -> int | None:
         """Start a new task at its event time, if any. Return that time if it skips the earlier events."""
@@ -471,6 +466,8 @@ class TaskGraph:
         if (progress := self.task.progress) is not None:
             with_reports = progress.around(outputs)
             outputs = outputs if self._is_silent else with_reports
+        if self.repeats is not None:
+            outputs = [*self.repeats.take_reports(), *outputs]
         outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])
         head.steady_ns = self._clock.now()[1]
         head.offset = offset
@@ -503,10 +500,16 @@ class TaskGraph:
 
     def _take_outputs(self) -> list[OutputBatch]:
         outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
+        repeats = [
+            set[int]() if self.repeats is None else self.repeats.repeats_in(output) for output in outputs
+        ]
+        if self._filter is None and any(repeats):
+            since_ns = dict.fromkeys(self.spec.outputs, ALL_TIMES)
+            self._filter = ResultFilter(
+                since_ns, self.head.incarnation, self.head.numbers, self.graph.incarnation
+            )
         if self._filter is not None:
-            outputs = self._filter.apply(outputs)
-            if self.replacement is not None:
-                self.replacement.report_unknown_keys(outputs, self.graph.problems)
+            outputs = self._filter.apply(outputs, repeats)
         if not outputs:
             return outputs
         self.counters["published"] += sum(output.count for output in outputs)
@@ -518,8 +521,8 @@ class TaskGraph:
         elif self.backfill is not None:
             marks = msgspec.structs.replace(marks, partial=dict(marks.partial))
             marks.add_gap(self.backfill.missing_until_ns, self._lookbacks)
-        if self.replacement is not None:
-            outputs = [self.replacement.marks.tainted(output) for output in outputs]
+        if self.repeats is not None:
+            outputs = [self.repeats.tainted(output) for output in outputs]
         return [marks.tainted(output) for output in outputs]
 
     def _drain(self, route: Route[Any], tap: Tap) -> list[OutputBatch]:

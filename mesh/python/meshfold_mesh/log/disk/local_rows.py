@@ -19,6 +19,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.log.client.backlogs import Backlogs
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.resealer import ROW_EPOCHS, is_plain
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -82,6 +83,8 @@ class _RowsMetadata(msgspec.Struct):
     descriptions: dict[bytes, bytes] = {}
     #: by key epochs and by schema id: the last row that needs them; 0 while further rows may
     needed_until: dict[bytes, int] = {}
+    #: when a restore was last found. The broker has earlier events that the rows lack
+    restored_ms: int = 0
 
 
 _METADATA: Final = Codec("outbox.metadata", _RowsMetadata)
@@ -229,6 +232,16 @@ class LocalRows:
             self._metadata.delayed_ms = now_ms + DELAYED_MS
             self._save_late()
 
+    @property
+    def restored_ms(self) -> int:
+        """See `record_restore`. It is 0 if there was none."""
+        return self._metadata.restored_ms
+
+    def record_restore(self, found_ms: int) -> None:
+        """Record that the broker has events of this node from before a time, which the rows lack."""
+        self._metadata.restored_ms = found_ms
+        self._save_late()
+
     def record_evicted(self, gone: OutboxTotals) -> None:
         """Record that the oldest rows were deleted."""
         if gone.last:
@@ -312,6 +325,7 @@ class LocalOutboxes:
         self.readable: list[LocalRows] = []
         #: whether outboxes of earlier runs may still be missing there
         self.is_loading = False
+        self.backlogs = Backlogs(lambda: self.is_loading)
         #: increases when the voters report that a route of this node has got another writer
         self.writers_version = 0
         #: Callbacks that run when one of those attributes changes.

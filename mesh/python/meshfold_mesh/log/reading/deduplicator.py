@@ -13,7 +13,13 @@ from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, is_retirement
+from meshfold_mesh.log.entry import (
+    PROGRESS_SCHEMA,
+    SNAPSHOT_SCHEMA,
+    EntryHeader,
+    is_announcement,
+    is_retirement,
+)
 from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
 from meshfold_mesh.log.reading.gap_detector import GapDetector
 from meshfold_security import Header, Opened
@@ -187,6 +193,7 @@ class Deduplicator:
             hlc=header.hlc,
             description=description or inline,
             stored_ns=entry.time_ns,
+            offsets=envelope.offsets,
             is_refilled=entry.is_refilled,
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
@@ -199,7 +206,7 @@ class Deduplicator:
                 return None
             if is_retirement(header):
                 return self.gaps.retirement(report, meta)
-            if sender == self.own_tag and self._is_copy(report):
+            if sender == self.own_tag and (is_announcement(header) or self._is_copy(report)):
                 return None
             return self.gaps.check(report, envelope.position, writer)
         if producer_id is not None:

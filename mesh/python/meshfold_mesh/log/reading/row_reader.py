@@ -63,6 +63,8 @@ class RowReader:
         #: the last row that was passed; None until `seek`
         self.after: int | None = None
         self._after_ms = 0
+        #: the restore for whose events it has waited
+        self._restored_ms = 0
         #: the next rows. The last ones may not be on disk yet
         self.queue: deque[Row] = deque()
         self._queued_bytes = 0
@@ -212,6 +214,9 @@ class RowReader:
         Step over those that are evicted or expired.
         """
         rows = self.rows
+        if max(self._after_ms, self._restored_ms) < rows.restored_ms:
+            self._restored_ms = rows.restored_ms
+            self.wait_for_broker(rows.restored_ms)
         while self.after is not None and self.after < rows.written:
             if not self.queue:
                 written = rows.written
@@ -231,7 +236,13 @@ class RowReader:
             else:
                 return
         report = rows.report
-        if report is not None and self._has_report and not self.queue and self.after is not None:
+        if (
+            report is not None
+            and self._has_report
+            and not self.queue
+            and self.after is not None
+            and self.after >= report.number
+        ):
             self._report = report
             self.queue.append(report)
             self._queued_bytes += len(report.frames)

@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.concurrency.tasks import all_of, first_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route, Secrecy
@@ -87,6 +87,7 @@ class OutboxRecovery:
         self._shared: dict[str, _SavedRoute] = {}
         self._kept: dict[str, Scope] = {}
         self._unconfirmed: set[str] = set()
+        self._reporters: set[ProgressReporter] = set()
         #: the local routes by tag, as they were last declared
         self._local: dict[bytes, _SavedRoute] = {}
         #: held while the mark is written, which several routes may want at once
@@ -98,6 +99,10 @@ class OutboxRecovery:
         self._scope.retrying(
             "earlier outboxes", self._load, problem="the outboxes of earlier runs cannot be loaded yet"
         )
+
+    async def stop(self) -> None:
+        """Write the last report of each route that this run has not shared."""
+        await all_of([reporter.stop() for reporter in self._reporters])
 
     def local_route(self, tag: bytes) -> Route[Any] | None:
         """Return the local route with a tag, if this node has ever written it."""
@@ -149,13 +154,16 @@ class OutboxRecovery:
 
     async def _report_progress(self, scope: Scope, writer: RouteWriter) -> None:
         """Send the rows and further reports of a route that has any, until it is purged or rejected."""
-        reporter = ProgressReporter(self._me.clock.physical, self._committer, writer)
+        reporter = ProgressReporter(self._me, self._committer, writer)
         await reporter.load()
         if not reporter.is_active:
             return
         outbox = writer.outbox
         sender = writer.sender
         await outbox.open()
+        reporter.resume()
+        self._reporters.add(reporter)
+        scope.defer(partial(self._reporters.discard, reporter))
         scope.defer(writer.save)
         self._committer.outputs.append(writer)
         scope.defer(partial(self._committer.remove_output, writer))
@@ -217,6 +225,7 @@ class OutboxRecovery:
             route=saved_route.route(),
             options=options,
             key=saved_route.name,
+            send_early=False,
         )
 
     async def hand_over(self, route: Route[Any], options: ShareOptions, name: str) -> None:

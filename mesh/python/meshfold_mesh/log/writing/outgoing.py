@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Any, Final
 
@@ -13,10 +13,10 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import Fenced, MeshfoldError, TransportTimeout, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.policy import FlowPolicy
-from meshfold_core.model.route import Route
+from meshfold_core.model.route import Route, max_age_ns
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import Reply, is_running_loop
-from meshfold_mesh.live.base import Level, OriginKind, Publisher
+from meshfold_mesh.live.base import Level, Publisher
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.local_rows import outbox_name
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -34,10 +34,11 @@ from meshfold_mesh.log.writing.sealing_queue import SealingQueue
 from meshfold_mesh.log.writing.snapshots import SnapshotWriter
 from meshfold_mesh.log.writing.waiters import Waiter, Waiters
 from meshfold_mesh.log.writing.writer import CONFIRM_S, IDLE_S, RouteWriter
+from meshfold_mesh.log.writing.writer_clock import BatchWriter, is_bounded
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
-from meshfold_native import running_turn, stamps_events
+from meshfold_native import Batch, Report, running_turn, set_batch_origins, take_given_times
 from meshfold_security import Keyring
 
 __all__ = ("DurablePublisher",)
@@ -119,11 +120,8 @@ class DurablePublisher(Publisher):
             committer.wake,
         )
         self._queue = SealingQueue(me.graph, log, self.writer, self._envelope, flow, self._on_ready)
-        self._reporter = ProgressReporter(me.clock.physical, committer, self.writer, self._has_stamped_events)
-        #: The events that sources have published with the time of this node's clock, and for each such source
-        #: a function that returns whether it still holds any.
-        self.stamped_by_sources = 0
-        self.stamping_sources: list[Callable[[], bool]] = []
+        self.reporter = ProgressReporter(me, committer, self.writer, self._has_unsealed_events)
+        self._publish_writer = BatchWriter(0, max_age_ns(route.max_age))
         if live is not None:
             self._scope.defer(live.close)
         self._scope.defer(self.writer.save)
@@ -142,8 +140,9 @@ class DurablePublisher(Publisher):
 
     async def _open(self, earlier: OutboxRecovery) -> None:
         await earlier.hand_over(self.route, self.options, self.outbox.rows.name)
-        await self._reporter.load()
+        await self.reporter.load()
         await self.outbox.open()
+        self.reporter.resume()
 
     async def _begin(self, earlier: OutboxRecovery, keyring: Keyring, refusals: Refusals) -> None:
         self._has_begun = True
@@ -172,21 +171,37 @@ class DurablePublisher(Publisher):
 
     async def _report_progress(self) -> None:
         while True:
-            await self.outbox.until(lambda: self._reporter.is_active)
-            await self._reporter.run()
+            await self.outbox.until(lambda: self.reporter.is_active)
+            await self.reporter.run()
 
-    def _has_stamped_events(self) -> bool:
-        """Return whether events may have been stamped that are not in a row yet."""
+    def _has_unsealed_events(self) -> bool:
+        """Return whether events may have been published that are not in a row yet."""
         is_publishing = self._holding.locked() or running_turn(self._me.graph) is not None
-        return is_publishing or self.pending > 0 or any(holds() for holds in self.stamping_sources)
+        return is_publishing or self.pending > 0
 
-    def _record_events(self) -> None:
-        graph = self._me.graph
-        if self.options.delivery != "latest":
-            self._reporter.record_events(
-                is_stamped=stamps_events(graph, self.route)
-                or self.stamped_by_sources == graph.flow.published(self.route)
+    def _describe(self, writer: BatchWriter, rows: list[Row], batch: Batch) -> bytes | None:
+        """Return the metadata of a batch with its origins, or None if it needs no change."""
+        if self.options.delivery == "latest":
+            return None
+        if take_given_times(self._me.graph, self.route) and not writer.source:
+            writer.is_stamped = False
+        now_ns = self.reporter.record_events(writer, rows)
+        if writer.is_stamped:
+            meta = self.reporter.ordered(writer.source, batch)
+            return (
+                set_batch_origins(meta or batch.meta, "writer", source=writer.source)
+                if writer.source
+                else meta
             )
+        numbers = range(batch.first_seq, batch.last_seq + 1)
+        return set_batch_origins(
+            batch.meta,
+            "key" if writer.source else "device",
+            source=writer.source,
+            published_ns=now_ns,
+            bounded=is_bounded(writer.max_age_ns),
+            names=[writer.partitions.get(seq, 0) for seq in numbers] if writer.partitions else None,
+        )
 
     def _halt(self) -> None:
         super()._halt()
@@ -262,20 +277,25 @@ class DurablePublisher(Publisher):
             if not taken:
                 break
             left -= taken
+        if not self._publish_writer.is_stamped:
+            # On a busy route, this is the only moment at which no event waits.
+            self.reporter.report_if_due()
         if writing or self._queue.tap.pending:
             self._committer.wake()
         return True
 
-    def _seal(self, events_max: int, rows: list[Row], origin: OriginKind | None = None) -> int | None:
+    def _seal(self, events_max: int, rows: list[Row], writer: BatchWriter | None = None) -> int | None:
         """Encrypt one batch, and return its number of events, or None if it has to wait for keys."""
         stamp = self._next_stamp()
         as_draft = not self._log.may_seal(self.route, stamp)
         if as_draft and self._log.forbids_drafts(self.route):
             return None
-        self._queue.origin = origin or "producer"
-        taken = self._queue.seal(events_max, stamp, rows, as_draft=as_draft, keep_open=self._keeps_open)
-        self._record_events()
-        return taken
+        writer = writer or self._publish_writer
+        self._queue.offsets = writer.offsets
+        describe = partial(self._describe, writer, rows)
+        return self._queue.seal(
+            events_max, stamp, rows, describe, as_draft=as_draft, keep_open=self._keeps_open
+        )
 
     @contextlib.asynccontextmanager
     async def holding(self) -> AsyncGenerator[None]:
@@ -293,20 +313,25 @@ class DurablePublisher(Publisher):
                 self._held.clear()
                 self._committer.wake()
 
-    def seal_held(self, origin: OriginKind | None = None) -> bool:
+    def seal_held(self, writer: BatchWriter | None = None) -> bool:
         """Encrypt all waiting events, even if the outbox is full.
 
         Return False if that is not possible now. Only within `holding`.
 
-        :param origin: replaces the option of the route for these events
+        :param writer: the source of these events
         """
         left = self.pending
         while left > 0:
-            taken = self._seal(left, self._held, origin) if self.outbox.is_open else None
+            taken = self._seal(left, self._held, writer) if self.outbox.is_open else None
             if not taken:
                 return taken is not None
             left -= taken
         return True
+
+    def add_held_report(self, writer: BatchWriter, report: Report) -> None:
+        """Add a report of a source. Only within `holding`, and while the outbox is open."""
+        self.reporter.add_writer(writer)
+        self.writer.add_report(report, self._held)
 
     def expedite(self) -> int:
         """Let `stage` take the events that linger. Return the number of the last one that was published."""
@@ -453,6 +478,7 @@ class DurablePublisher(Publisher):
             await self._flush_temporary()
         elif self._log.reachable and not self.route.local:
             await self._flush_to("broker", CLOSE_S)
+        await self.reporter.stop()
 
     async def _flush_to(self, level: Level, timeout_s: float) -> None:
         try:

@@ -9,21 +9,20 @@ once.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final
 
 from meshfold_core.errors import QueueFull, TooLarge
 from meshfold_core.graph import Graph
 from meshfold_core.model.policy import FlowPolicy
-from meshfold_mesh.live.base import OriginKind
 from meshfold_mesh.log.disk.write_ahead_log import OpenRow, Row
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import EntryHeader, Sealable
+from meshfold_mesh.log.entry import OFFSET_BYTES, EntryHeader
 from meshfold_mesh.log.writing.writer import RouteWriter
-from meshfold_native import Batch, EdgeCounters, join_batches, set_batch_origins
+from meshfold_native import Batch, EdgeCounters, join_batches
 
-__all__ = ("TAP_EVENTS_MAX", "SealingQueue", "with_origins")
+__all__ = ("TAP_EVENTS_MAX", "SealingQueue", "with_meta")
 
 FRAME_EVENTS_MAX: Final = 4096
 FRAME_BYTES_MAX: Final = 600 * 1024
@@ -44,9 +43,8 @@ class _JoinedBatch:
     time_max: int
 
 
-def with_origins(batch: Batch | _JoinedBatch, kind: Literal["key", "none"]) -> Sealable:
-    """Return a batch in which each key is an origin, or whose events have none."""
-    meta = set_batch_origins(batch.meta, kind)
+def with_meta(batch: Batch, meta: bytes) -> _JoinedBatch:
+    """Return a batch with another metadata section."""
     return _JoinedBatch(
         batch.first_seq, batch.last_seq, batch.count, meta, batch.payload, batch.mixed_sources, batch.time_max
     )
@@ -87,8 +85,8 @@ class SealingQueue:
         self.sealed_seq = 0
         self.awaited_seq = 0
         self.too_large = 0
-        #: of the next batches
-        self.origin: OriginKind = "producer"
+        #: see `BatchWriter.offsets`
+        self.offsets: Mapping[int, bytes] = {}
         #: lost events that `raise_for_lost` has reported
         self._reported = 0
         self._final: EdgeCounters | None = None
@@ -108,14 +106,26 @@ class SealingQueue:
         synced = self._writer.outbox.synced_events
         return self._open is not None and synced > 0 and seq < self._open.first_seq + synced
 
-    def seal(self, events_max: int, stamp: int, rows: list[Row], *, as_draft: bool, keep_open: bool) -> int:
+    def seal(
+        self,
+        events_max: int,
+        stamp: int,
+        rows: list[Row],
+        describe: Callable[[Batch], bytes | None],
+        *,
+        as_draft: bool,
+        keep_open: bool,
+    ) -> int:
         """Encrypt the next batch as `DurableLog.seal` does, and add it to `rows`. Return its events.
 
+        :param describe: returns the metadata of new events, if it changes. It may add reports to `rows`
         :param keep_open: let later events join the batch, if it is small
         """
         earlier = self._open
         self._open = None
-        batch = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)
+        drained = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)
+        batch = with_meta(drained, meta) if drained and (meta := describe(drained)) else drained
+        stamp = max(stamp, self._writer.outbox.stamp + 1)
         batches = [part for part in (earlier, batch) if part is not None]
         if earlier and batch and _is_small(batch) and batch.first_seq == earlier.last_seq + 1:
             batches = [self._join(earlier, batch)]
@@ -136,7 +146,7 @@ class SealingQueue:
         if (outbox.position.incarnation, outbox.position.seq) != (self._source[2], seq):
             outbox.position = outbox.position.after(self._source[2], seq, now_ns, now_ns)
 
-    def _join(self, first: Batch | _JoinedBatch, second: Batch) -> _JoinedBatch:
+    def _join(self, first: Batch | _JoinedBatch, second: Batch | _JoinedBatch) -> _JoinedBatch:
         sections = [(part.meta, part.payload, part.count) for part in (first, second)]
         meta, payload = join_batches(sections, self._source, first.first_seq)
         is_mixed = first.mixed_sources or second.mixed_sources
@@ -157,22 +167,29 @@ class SealingQueue:
             self._skip_to(batch.first_seq - 1, stamp)
         position = self._writer.position
         envelope = EntryHeader(
-            self._envelope.token, position=position and position.before(incarnation, batch.first_seq)
+            self._envelope.token,
+            position=position and position.before(incarnation, batch.first_seq),
+            offsets=self._offsets_of(batch),
         )
         if batch is not self._open:
             outbox.position = outbox.position.after(
                 incarnation, batch.last_seq, batch.time_max, (stamp >> 16) * 10**6
             )
             self.sealed_seq = batch.last_seq
-        sealed = with_origins(batch, "key") if self.origin == "key" else batch
         try:
-            frames = self._log.seal(self._route, sealed, stamp, envelope, as_draft=as_draft, link=outbox.link)
+            frames = self._log.seal(self._route, batch, stamp, envelope, as_draft=as_draft, link=outbox.link)
         except TooLarge:
             self.too_large += batch.count
             return
         create_row = outbox.open_row if batch is self._open else outbox.add
         rows.append(create_row(frames, batch.count, stamp >> 16))
         outbox.stamp = stamp
+
+    def _offsets_of(self, batch: Batch | _JoinedBatch) -> bytes:
+        if not self.offsets:
+            return b""
+        none = bytes(OFFSET_BYTES)
+        return b"".join([self.offsets.get(seq, none) for seq in range(batch.first_seq, batch.last_seq + 1)])
 
     def raise_for_lost(self) -> None:
         """Check that no events were lost since the last call.

@@ -29,6 +29,7 @@ from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, EntryRows, events_in, fill_entries, pack, unpack
 from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.writing.announcements import Announcements
 from meshfold_mesh.log.writing.indexer import RouteIndexer
 from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.rpc.voter_client import TRANSIENT
@@ -50,11 +51,11 @@ OVERDUE_S: Final = 90.0
 CLOCK_SLACK_MS: Final = 3_600_000
 
 
-def _entries(rows: list[Row]) -> list[tuple[bytes, int]]:
-    """Return the entries for rows, each with the number of its events."""
-    if len(rows) == 1 and len(rows[0].frames) <= ENTRY_BYTES_MAX:
+def _entries(rows: list[Row], before: list[bytes], after: list[bytes]) -> list[tuple[bytes, int]]:
+    """Return the entries for rows between two lists of frames, each with the number of its events."""
+    if len(rows) == 1 and len(rows[0].frames) <= ENTRY_BYTES_MAX and not (before or after):
         return [(rows[0].frames, rows[0].events)]
-    entries = fill_entries(frame for row in rows for frame in unpack(row.frames))
+    entries = fill_entries([*before, *(frame for row in rows for frame in unpack(row.frames)), *after])
     return [(pack(frames), events_in(frames)) for frames in entries]
 
 
@@ -73,6 +74,7 @@ class OutboxSender:
 
     def __init__(
         self,
+        *,
         log: DurableLog,
         route: Route[Any],
         writer: bytes,
@@ -80,6 +82,7 @@ class OutboxSender:
         declare: Callable[[], Awaitable[DeclareResponse]],
         evict: Callable[[], Awaitable[None]],
         indexer: RouteIndexer | None,
+        announcements: Announcements | None,
     ) -> None:
         self._log = log
         self._route = route
@@ -88,6 +91,7 @@ class OutboxSender:
         self._declare = declare
         self._evict = evict
         self._indexer = indexer
+        self._announcements = announcements
         #: `JetStream.outages` when the stream was verified; None if that is due
         self._verified: int | None = None
         #: Whether the voters have responded since then.
@@ -185,6 +189,9 @@ class OutboxSender:
     async def _verify(self) -> None:
         outbox = self._outbox
         outages = self._log.jetstream.outages
+        if self._announcements is not None:
+            self._announcements.is_announced = False
+            await self._announcements.load()
         # A restarted server may have lost entries that the voters have not counted, or whose count they lost
         # in the same power failure.
         may_lack_entries = not self.started or (self._verified is not None and self._answered)
@@ -212,6 +219,7 @@ class OutboxSender:
         self._unconfirmed |= may_lack_entries
         self._refill_until = max(self._refill_until, self._stored)
         if declared is not None:
+            await self._check_restore(declared)
             self._key_epochs = declared.key_epochs
             self._policy_epoch = declared.policy_epoch
         if declared and outbox.declared and declared.generation != outbox.declared.generation:
@@ -226,6 +234,10 @@ class OutboxSender:
         self._verified = outages
         self._answered = declared is not None
         self._unconfirmed = self._damaged = self._has_conflict = False
+
+    async def _check_restore(self, declared: DeclareResponse) -> None:
+        if self._announcements is not None:
+            await self._announcements.check_restore(declared)
 
     async def _drop_purged(self, deadline: float | None) -> bool:
         """Delete the rows that were purged. Return whether the route is declared."""
@@ -261,6 +273,8 @@ class OutboxSender:
         assert outbox.declared is not None
         self._log.require_only_copy()
         self._require_current_key()
+        if self._announcements is not None and self._announcements.is_due:
+            return await self._announce(outbox.last_batch, outbox.declared)
         sent = outbox.sent
         last = min(outbox.sendable, self._refill_until) if sent < self._refill_until else outbox.sendable
         if last <= sent:
@@ -268,6 +282,7 @@ class OutboxSender:
         rows = await outbox.read(sent, last, self._log.jetstream.uplink.entry_bytes)
         if not rows:
             # An earlier run sent them, and ended before they were on disk.
+            await self._end_backlog(last, outbox.declared)
             outbox.acknowledged([BrokerReceipt(last, 0, b"")])
             return
         *parts, end = await self._store(rows, outbox.declared)
@@ -275,11 +290,32 @@ class OutboxSender:
             [*(BrokerReceipt(sent, *part) for part in parts), BrokerReceipt(rows[-1].number, *end)]
         )
 
+    async def _announce(self, last_row: int, declared: DeclareResponse, *, is_refill: bool = False) -> None:
+        """Announce the rows up to a number, and wait until the other outboxes have announced theirs."""
+        if (announcements := self._announcements) is not None:
+            self._require_current_key()
+            if frames := announcements.begin(last_row):
+                await self._log.store(self._route, pack(frames), 0, declared)
+            announcements.is_announced = True
+            await self._log.outboxes.backlogs.wait(declared.generation if is_refill else "")
+
+    async def _end_backlog(self, last_row: int, declared: DeclareResponse) -> None:
+        """End an announced backlog whose remaining rows, up to a number, need not be sent."""
+        if (announcements := self._announcements) is not None and 0 < announcements.last_row <= last_row:
+            self._require_current_key()
+            if frames := announcements.end():
+                await self._log.store(self._route, pack(frames), 0, declared)
+            announcements.record_sent(last_row, 0, 0, has_stated=False)
+
     async def _store(self, rows: list[Row], declared: DeclareResponse) -> list[tuple[int, bytes]]:
+        if self._announcements is not None:
+            await self._announcements.load_gaps()
         if outdated := self._log.current_keys.outdated(self._route, rows, self._stored):
             rows = await self._reseal(rows, outdated)
         self._outbox.rows.mark_sent(rows[0])
-        entries = _entries(rows)
+        announcements = self._announcements
+        before, after = ([], []) if announcements is None else announcements.around(rows[-1].number)
+        entries = _entries(rows, before, after)
         if len(entries) > 1:
             # Else each attempt at the quota would fill the room that has become free with the first part.
             await self._log.require_room(self._route, [len(data) for data, _ in entries])
@@ -291,6 +327,9 @@ class OutboxSender:
 
         stored = await (store() if self._indexer is None else self._indexer.send(rows, declared, store))
         self.entries += len(stored)
+        if announcements is not None:
+            sizes = sum(events for _, events in entries), sum(len(data) for data, _ in entries)
+            announcements.record_sent(rows[-1].number, *sizes, has_stated=bool(before))
         return stored
 
     def _require_current_key(self) -> None:
@@ -323,6 +362,8 @@ class OutboxSender:
         with contextlib.suppress(StoreUnavailable):
             await self._evict()
         missing = await self._missing()
+        if missing:
+            await self._announce(max(outbox.confirmed, outbox.last_batch), declared, is_refill=True)
         first = None
         receipts: list[BrokerReceipt] = []
         while missing and (
@@ -336,6 +377,7 @@ class OutboxSender:
                 ]
                 self.refilled += sum(row.events for row in lost)
             after = rows[-1].number
+        await self._end_backlog(outbox.confirmed, declared)
         if first is not None:
             outbox.receipts.clear()
             outbox.receipts.extend((*receipts[:-1], receipts[-1]._replace(number=outbox.confirmed)))

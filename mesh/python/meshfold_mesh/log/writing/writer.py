@@ -19,14 +19,16 @@ from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.outbox import Outbox, longest_age_s
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, Sealable, pack, progress_batch
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, ProducerId, Sealable, pack, progress_batch
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.position import ProducerPosition
+from meshfold_mesh.log.writing.announcements import Announcements
 from meshfold_mesh.log.writing.indexer import Indexer
 from meshfold_mesh.log.writing.local_index import LocalIndex
 from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
+from meshfold_native import Report
 
 __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 
@@ -79,9 +81,32 @@ class RouteWriter:
         self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early)
         route_indexer = None if options.delivery == "latest" or route.local else indexer.of(route)
         self._local_index = LocalIndex(log.opener, rows, route) if route.local else None
-        self.sender = OutboxSender(
-            log, route, me.identity.tag, self.outbox, self.declare, self._evict, route_indexer
+        #: None if readers do not wait for this outbox
+        self.announcements = (
+            None if route_indexer is None else Announcements(me, log, route, self.outbox, self.retention)
         )
+        self.sender = OutboxSender(
+            log=log,
+            route=route,
+            writer=me.identity.tag,
+            outbox=self.outbox,
+            declare=self.declare,
+            evict=self._evict,
+            indexer=route_indexer,
+            announcements=self.announcements,
+        )
+        log.outboxes.backlogs.outboxes[self._owes_announcement] = None
+        scope.defer(lambda: log.outboxes.backlogs.outboxes.pop(self._owes_announcement, None))
+
+    def _owes_announcement(self, generation: str) -> bool:
+        """See `Backlogs.outboxes`."""
+        outbox = self.outbox
+        if self.announcements is None or self.announcements.is_announced or self.refusal:
+            return False
+        if not outbox.is_open:
+            return outbox.rows.written > (0 if generation else outbox.rows.sent)
+        may_refill = outbox.declared is not None and generation not in ("", outbox.declared.generation)
+        return self.announcements.is_due or (may_refill and not self.sender.is_purged)
 
     async def declare(self) -> DeclareResponse:
         """Declare to the voters that this node stores the route.
@@ -153,23 +178,37 @@ class RouteWriter:
         return outbox.add(frames, batch.count, stamp >> 16)
 
     @property
+    def is_sending(self) -> bool:
+        """Whether the broker gets rows, as far as that is known."""
+        return self.sender.started and self.sender.error is None and self.sender.is_online
+
+    @property
     def is_idle(self) -> bool:
         """Whether the broker has all rows, and would get another one at once."""
-        sender = self.sender
-        is_sending = sender.started and sender.error is None and sender.is_online
-        return is_sending and self.outbox.sent >= self.outbox.last
+        return self.is_sending and self.outbox.sent >= self.outbox.last
 
-    def add_report(self, content: bytes) -> None:
-        """Queue a progress report of this node for the disk and the broker."""
-        batch = progress_batch(content, is_replaceable=True)
-        self.staged.append(self.seal(batch, EntryHeader(), PROGRESS_SCHEMA))
+    def add_report(
+        self,
+        report: Report,
+        rows: list[Row] | None = None,
+        *,
+        producer_id: ProducerId | None = None,
+        is_replaceable: bool = False,
+    ) -> None:
+        """Queue a progress report for the disk and the broker.
+
+        :param rows: gets its row instead of `staged`
+        """
+        batch = progress_batch(report.encode(), is_replaceable=is_replaceable)
+        row = self.seal(batch, EntryHeader(0, producer_id), PROGRESS_SCHEMA)
+        (self.staged if rows is None else rows).append(row)
         self._committer.wake()
 
-    def hold_report(self, content: bytes) -> None:
-        """Give a progress report only to the readers of this node. All rows must be on disk."""
+    def hold_report(self, report: Report) -> None:
+        """Give a progress report only to the readers of this node, after the last row."""
         outbox = self.outbox
         stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
-        batch = progress_batch(content)
+        batch = progress_batch(report.encode())
         frames = self._log.seal(
             self.route, batch, stamp, EntryHeader(position=self.position), PROGRESS_SCHEMA, as_draft=True
         )

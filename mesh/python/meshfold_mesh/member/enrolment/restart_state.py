@@ -39,6 +39,8 @@ class RestartState:
     def __init__(self, folder: Path) -> None:
         #: The folder of the files.
         self.folder = folder
+        #: when the incarnation before this one began, or 0
+        self.previous_start_hlc = 0
         #: writes files in the background; None for a node that changes nothing on disk
         self.writer: FileWriter | None = None
         #: held by the process that runs as this node
@@ -78,6 +80,7 @@ class RestartState:
                 last.predecessor if self._is_refused(last.tag, last.predecessor) else last.incarnation
             )
             windows = self._read("windows") or b""
+            self.previous_start_hlc = last.hlc
             at_hlc = max(at_hlc, last.hlc + 1)
         record = StartRecord.issue(keys, cluster, incarnation, predecessor, at_hlc)
         (self.folder / "windows").unlink(missing_ok=True)

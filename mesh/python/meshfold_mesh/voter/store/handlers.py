@@ -345,6 +345,7 @@ class StoreHandlers:
                 secrecy=record.secrecy,
                 retention=record.retention,
                 quota=ledger.quota(account_of(text, sender.name)),
+                last_row_ms=ledger.usage(text).recorded.last_row(sender.tag)[1],
                 last_run=ledger.last_run(text, sender.tag),
                 policy_epoch=self._trust.policy_epoch,
                 key_epochs=self._trust.policy.record.epochs.vector(address.tokens, self._me.clock.now_ms()),

@@ -1,0 +1,175 @@
+"""`SourceOrigins`: states the origins, the backlog and the gaps of a source with its readings.
+
+Invariant: a gap or a backlog is stated before the readings that could make a result final without it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from functools import lru_cache
+from typing import Final
+
+from meshfold_core.durations import instant_ns
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.ports.connectors import Reading, Readings
+from meshfold_mesh.connectors.options import SourceOptions
+from meshfold_mesh.connectors.read_progress import ReadProgress
+from meshfold_mesh.connectors.source_gaps import SourceGaps
+from meshfold_mesh.log.writing.outgoing import DurablePublisher
+from meshfold_mesh.log.writing.writer_clock import BatchWriter, origin_number
+from meshfold_native import Report
+
+__all__ = ("KEY_BYTES_MAX", "SourceOrigins", "is_valid_key", "own_time_ns")
+
+KEY_BYTES_MAX: Final = 255
+#: The origins that are remembered, in order to recognize new ones.
+ORIGINS_MAX: Final = 65_536
+
+_partition_number = lru_cache(4096)(origin_number)
+
+
+def is_valid_key(key: object) -> bool:
+    """Return whether an event can have this key."""
+    return key is None or (isinstance(key, str) and key.isprintable() and len(key.encode()) <= KEY_BYTES_MAX)
+
+
+def own_time_ns(reading: Reading) -> int | None:
+    """Return the time of a reading, unless it has none that an event could have."""
+    with contextlib.suppress(MeshfoldError, ValueError, TypeError, OverflowError):
+        if reading.time is not None and 0 <= (time_ns := instant_ns(reading.time, "time")) < 2**63:
+            return time_ns
+    return None
+
+
+class SourceOrigins:
+    """Use it while the publisher is `holding`. The readings of one read are between `begin` and `end`."""
+
+    def __init__(self, options: SourceOptions, share: DurablePublisher, progress: ReadProgress) -> None:
+        self._options = options
+        self._share = share
+        self._progress = progress
+        self._catching_up = share.reporter.catching_up
+        self.writer = BatchWriter(origin_number(options.name), options.max_age_ns)
+        self.gaps = SourceGaps()
+        #: whether the times of the readings are from this node's clock
+        self.is_stamping = False
+        self._known: set[str | None] = set()
+        #: whether the present readings begin an origin with a time that others among them have passed
+        self._has_late_origin = False
+        self._count = 0
+        self._now_ns = 0
+        self._newest_ns = -1
+        #: the file or partition of the last reading with its time, and whether rejected ones have followed it
+        self._last: tuple[str, int] | None = None
+        self._has_rejected = False
+        self._replayed_ns: int | None = None
+
+    def begin(self, readings: Readings, now_ns: int) -> None:
+        """Begin with the readings of one read."""
+        self._count = len(readings.items)
+        self._now_ns = now_ns
+        self._newest_ns = -1
+        if self.writer.is_stamped and not self.is_stamping:
+            self.writer.is_stamped = all(reading.time is None for reading in readings.items)
+        self.writer.has_positions |= any(reading.position for reading in readings.items[:1])
+        if readings.missing:
+            self.gaps.add("source", None, now_ns)
+
+    def record_replay(self, readings: Readings) -> None:
+        """Record the first readings on a node that replaces a retired one."""
+        if self.writer.has_positions and self._share.reporter.is_only_writer(self.writer.source):
+            # The first time of each origin. From the last of them on, all are complete.
+            starts = {
+                reading.partition or str(reading.key): own_time_ns(reading)
+                for reading in reversed(readings.items)
+            }
+            self._replayed_ns = max(filter(None, starts.values()), default=None)
+
+    def record(self, reading: Reading, seq: int, time_ns: int | None, offset: bytes) -> None:
+        """Record that a reading has become the event with a number. `offset` is `SourceRepeats.digest`."""
+        if offset:
+            self.writer.offsets[seq] = offset
+        if self.writer.is_stamped:
+            return
+        time_ns = self._now_ns if time_ns is None else time_ns
+        origin = reading.key
+        if reading.partition is not None:
+            origin = reading.partition
+            self.writer.partitions[seq] = _partition_number(origin)
+        if origin not in self._known:
+            if len(self._known) >= ORIGINS_MAX:
+                self._known.clear()
+            self._known.add(origin)
+            self._has_late_origin |= time_ns < self._newest_ns
+        self._newest_ns = max(self._newest_ns, time_ns)
+        place = None if reading.position is None else (reading.position[0], time_ns)
+        if self._has_rejected:
+            self._end_rejected(place)
+        self._last = place
+
+    def record_not_good(self, reading: Reading) -> None:
+        """Record a reading without a value."""
+        if reading.follows_loss:
+            self.gaps.add("source", None, self._now_ns, reading.key)
+
+    def record_rejected(self, reading: Reading) -> None:
+        """Record that a reading does not become an event."""
+        # A message that could not be decoded has only the default key.
+        key = reading.key if reading.quality != "refused" and is_valid_key(reading.key) else None
+        if (time_ns := own_time_ns(reading)) is not None:
+            self.gaps.add("source", time_ns, time_ns, key)
+            with contextlib.suppress(MeshfoldError):
+                self._options.checked_time(time_ns, self._now_ns)
+                return
+        if self.writer.is_stamped and self._share.reporter.is_stamping(self.writer.source):
+            self.gaps.add("source", self._now_ns, self._now_ns, key)
+        elif self._last is not None and reading.position is not None and reading.position[0] == self._last[0]:
+            self._has_rejected = True
+        else:
+            self.gaps.add("source", None, self._now_ns, key)
+
+    def _end_rejected(self, following: tuple[str, int] | None) -> None:
+        """Add the gap of rejected readings, which lies between their neighbours in a file or partition."""
+        assert self._last is not None
+        name, since_ns = self._last
+        until_ns = following[1] if following is not None and following[0] == name else self._now_ns
+        self.gaps.add("source", min(since_ns, until_ns), max(since_ns, until_ns))
+        self._has_rejected = False
+
+    def end(self) -> None:
+        """Record that all readings are published or rejected."""
+        self._progress.record_readings(self._count, None if self._newest_ns < 0 else self._newest_ns)
+
+    def report_before(self) -> None:
+        """State what readers must know before the events that wait to be encrypted."""
+        writer = self.writer
+        if self._has_rejected:
+            self._end_rejected(None)
+        is_behind = self._share.pending and (self._has_late_origin or self._progress.is_behind)
+        begins_backlog = is_behind and not writer.is_stamped and writer.source not in self._catching_up
+        self._has_late_origin = False
+        if begins_backlog or self.gaps or self._replayed_ns:
+            report = Report()
+            if begins_backlog:
+                self._catching_up.add(writer.source)
+                report.backlog(self._now_ns, writer.source)
+            if self._replayed_ns:
+                report.replayed(self._replayed_ns)
+                self._replayed_ns = None
+            self.gaps.move_to(report, writer.source)
+            self._share.add_held_report(writer, report)
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether it has announced a backlog, and has read all of it."""
+        progress = self._progress
+        return self.writer.source in self._catching_up and (not progress.is_behind or progress.is_idle)
+
+    def report_after(self) -> None:
+        """End a transaction whose events are encrypted."""
+        writer = self.writer
+        writer.partitions.clear()
+        writer.offsets.clear()
+        if self.has_caught_up:
+            self._catching_up.discard(writer.source)
+            self._share.add_held_report(writer, Report().caught_up(2**63 - 1, writer.source))

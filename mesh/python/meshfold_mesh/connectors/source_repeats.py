@@ -1,0 +1,93 @@
+"""`SourceRepeats`: omits the readings of a replaying source that `EarlierRuns` have stored.
+
+Each event is stored with a digest of its offset and its time, and only an equal digest drops a reading. One
+that may be a repeat, and cannot be identified, is published with a gap.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.ports.connectors import Reading, Readings
+from meshfold_mesh.connectors.source_gaps import SourceGaps
+from meshfold_mesh.connectors.source_origins import own_time_ns
+from meshfold_mesh.log.earlier_runs import EarlierRuns
+from meshfold_mesh.log.history.stored_events import digest_of
+
+__all__ = ("SourceRepeats",)
+
+#: A reading without a time is stamped within this many ns.
+STAMP_NS: Final = 10**9
+
+
+class SourceRepeats:
+    """The repeats of one source."""
+
+    def __init__(self, name: str, earlier: EarlierRuns, gaps: SourceGaps) -> None:
+        self._name = name
+        self._earlier = earlier
+        self._gaps = gaps
+        #: When the source had last read all that there was. It is saved with its offset
+        self.caught_up_ns = 0
+        self._until_ns = 0
+        #: the last message, and how many of its readings have preceded the last one
+        self._position: tuple[str, int] | None = None
+        self._index = 0
+        #: that of the last reading, or nothing
+        self.digest = b""
+
+    async def prepare(self, readings: Readings, scope: Scope) -> None:
+        """Wait until it knows which of the readings are stored."""
+        await self._earlier.update()
+        self._until_ns = self._earlier.until_ns
+        self._position = None
+        earlier = self._earlier
+        if not self._until_ns or earlier.stored is not None or not readings.items:
+            return
+        times = map(own_time_ns, readings.items)
+        is_old = any(
+            self._is_replaying if time_ns is None else time_ns <= self._until_ns for time_ns in times
+        )
+        if is_old or earlier.is_recent:
+            await earlier.fetch(scope, waits_offline=is_old)
+
+    @property
+    def _is_replaying(self) -> bool:
+        return self.caught_up_ns < self._until_ns
+
+    def record_caught_up(self, now_ns: int) -> None:
+        """Record that the source has read all that there is."""
+        self.caught_up_ns = now_ns
+
+    def is_repeat(self, reading: Reading, time_ns: int | None, now_ns: int) -> bool:
+        """Set `digest`, and return whether the next reading is stored."""
+        self.digest = b""
+        if reading.id is not None:
+            self.digest = digest_of(self._name, reading.key, reading.id)
+        elif reading.position is not None:
+            self._index = self._index + 1 if reading.position == self._position else 0
+            self._position = reading.position
+            self.digest = digest_of(self._name, reading.position, self._index, time_ns)
+        if not self._until_ns:
+            return False
+        stored = self._earlier.stored
+        if stored is None:
+            is_doubtful = self._is_replaying if time_ns is None else time_ns <= self._until_ns
+        elif self.digest and stored.has_offset(self.digest):
+            # Without times, a later file can look like an earlier one.
+            if time_ns is not None or reading.id is not None or self._is_replaying:
+                return True
+            is_doubtful = True
+        elif time_ns is None:
+            is_doubtful = (
+                self._is_replaying and (stored.unknown_until_ns if self.digest else stored.newest_ns) >= 0
+            )
+        else:
+            is_doubtful = (
+                stored.may_have(reading.key, time_ns) if self.digest else time_ns <= stored.newest_ns
+            )
+        if is_doubtful:
+            at_ns = now_ns + STAMP_NS if time_ns is None else time_ns
+            self._gaps.add("repeat", now_ns if time_ns is None else time_ns, at_ns, reading.key)
+        return False
