@@ -8,14 +8,16 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::event::EventId;
+use crate::gap::{Cause, Gap};
 use crate::operator::Position;
-use crate::operator::flow::{Flow, Keying, Updates, accumulates, extend_gap, may_drop};
+use crate::operator::flow::{Flow, Keying, Updates, may_drop, selects};
 use crate::operator::progress_tracker::ProgressTracker;
 use crate::operator::watermark::Beat;
 use crate::operator::{self, BuildError, Lead, Operator, Out, Record, expiry};
 use crate::origin::digest;
 use crate::progress::{News, Progress};
 use crate::registry::DROP_REASONS;
+use crate::registry::STATE_PARTIAL;
 
 /// Maximum number of stages of a node.
 pub const STAGES_MAX: usize = 64;
@@ -123,7 +125,7 @@ pub(crate) struct Stage {
     keying: Vec<Keying>,
     /// The port whose gaps taint its state.
     gap_port: Option<usize>,
-    accumulates: bool,
+    selects: bool,
     /// Whether it or a later stage has to know of the items for which it fails.
     pub(crate) wants_gaps: bool,
     /// How often the later stages want to hear of progress.
@@ -265,7 +267,7 @@ impl Node {
                     .collect(),
                 gap_port,
                 wants_gaps: false,
-                accumulates: accumulates(&stage.kind, &stage.with),
+                selects: selects(&stage.kind, &stage.with),
                 kind: stage.kind.clone(),
                 with: stage.with.to_string().into(),
                 run,
@@ -463,9 +465,6 @@ impl Stage {
             {
                 gaps.add(progress.origin.writer(), gap);
             }
-            if self.accumulates {
-                extend_gap(gap);
-            }
         }
         let is_promise = progress.news.is_promise();
         let holds = |test: fn(&dyn Operator) -> bool| matches!(&self.run, Run::Native(it) if test(it.as_ref()));
@@ -495,6 +494,20 @@ impl Stage {
     #[inline]
     pub(crate) fn position_of(&self, item: &Record) -> Option<Position> {
         (self.wants_gaps && !item.is_provisional).then(|| item.position())
+    }
+
+    /// Return the gap that follows an incomplete result if the stage may drop it, so that its taint is not lost.
+    #[inline]
+    pub(crate) fn gap_behind(&self, item: &Record) -> Option<Progress> {
+        let is_needed = item.taints & STATE_PARTIAL != 0
+            && self.selects
+            && self.wants_gaps
+            && !item.is_provisional;
+        is_needed.then(|| Progress {
+            origin: item.origin.id,
+            epoch: 0,
+            news: News::Gap(Gap::at(Cause::Tainted, &item.key, item.time)),
+        })
     }
 
     /// Whether it is an actor, whose results leave by its side outputs.

@@ -90,7 +90,7 @@ def test_lookup_join_gives_results_for_the_left_only_and_counts_what_it_drops() 
     graph.publish(LEFT, 2)
     made = graph.latest(OUT)
     assert made is not None
-    assert (made.value, made.taints) == (22, ["DELIVERY_DROPPED"])
+    assert (made.value, made.taints) == (22, [])
     assert graph.flow.published(OUT) == 1
     counters = installed.counters
     assert (counters.dropped, counters.unexplained) == ({"expired": 1}, 0)
@@ -108,9 +108,11 @@ def test_a_left_value_waits_for_its_right_side_or_expires() -> None:
     graph.publish(LEFT, 2)
     clock.advance(0.6)
     graph.advance()
+    assert not installed.counters.dropped, "only its own input ends the wait"
+    graph.publish(LEFT, 3)
     assert installed.counters.dropped == {"expired": 1}
     graph.publish(RIGHT, 10)
-    assert seen == [(2, 10)]
+    assert seen == [(2, 10), (3, 10)]
     assert (installed.counters.pending, installed.counters.unexplained) == (0, 0)
     none: list[Any] = []
     other = route("join", "test", "never", schema=Schema.int())

@@ -271,9 +271,6 @@ BUFFERS: dict[str, Callable[[mf.Graph], mf.Pipeline[Any]]] = {
     "window": lambda graph: graph.pipe(IN).window(width="10s", aggregate=len, items_max=10),
     "session": lambda graph: graph.pipe(IN).window(gap="10s", aggregate=len, items_max=10),
     "join": lambda graph: graph.pipe(IN).interval_join(OTHER, "1s", min, items_max=10),
-    "lookup": lambda graph: graph.pipe(IN).lookup_join(
-        OTHER, min, partition_by=True, missing="wait", wait="1m", waiting_max=10
-    ),
 }
 
 

@@ -305,5 +305,5 @@ def test_of_too_many_proposals_the_oldest_ends_early_and_says_so() -> None:
     # One that made room begins anew, and its result says that something was lost.
     for member in members:
         graph.publish(member, "yes", key="0")
-    assert results == [(str(count), []), ("0", ["DELIVERY_DROPPED"])]
+    assert results == [(str(count), []), ("0", ["DELIVERY_DROPPED", "STATE_PARTIAL"])]
     assert operator.counters.unexplained == 0

@@ -83,13 +83,13 @@ def test_the_key_that_was_silent_for_longest_makes_room_and_fires_first(extent: 
     window = graph.pipe(IN).window(aggregate=count(), keys_max=2, **extent).into(OUT)
     for time, key in enumerate(["a", "b", "a", "c"], 1):
         graph.publish(IN, 1, time=time, key=key)
-    assert [(event.key, event.value, event.taints) for event in graph.replay(OUT).events] == [("b", 1, [])]
+    assert [(event.key, event.value, event.taints) for event in graph.replay(OUT).events] == [("b", 1, ["STATE_PARTIAL"])]
     graph.publish(IN, 1, time=5, key="b")
     graph.publish(IN, 1, time=1000, key="b")
     # `b` came back for `a`: nobody can tell whether its new result is all there is.
     rows = [(event.key, event.value, event.taints) for event in graph.replay(OUT).events]
-    assert sorted(rows[:2]) == [("a", 2, []), ("b", 1, [])]
-    assert sorted(rows[2:]) == [("b", 1, ["DELIVERY_DROPPED"]), ("c", 1, [])]
+    assert sorted(rows[:2]) == [("a", 2, ["STATE_PARTIAL"]), ("b", 1, ["STATE_PARTIAL"])]
+    assert sorted(rows[2:]) == [("b", 1, ["DELIVERY_DROPPED", "STATE_PARTIAL"]), ("c", 1, [])]
     assert window.describe().stages[0].gauges["evicted"] == 2
     assert window.counters.dropped == {}
 
@@ -327,7 +327,7 @@ def test_a_window_over_budget_drops_counts_and_taints() -> None:
     graph.publish(MARKS, 10)
     latest = graph.latest(OUT)
     assert latest is not None
-    assert (latest.value, latest.taints) == (2, ["DELIVERY_DROPPED"])
+    assert (latest.value, latest.taints) == (2, ["STATE_PARTIAL"])
     assert installed.counters.dropped == {"overflow_newest": 1}
 
 

@@ -462,6 +462,15 @@ impl Engine {
                     load: Load::Progress(Box::new(progress)),
                 });
             }
+            if let Some(gap) = at.gap_behind(&item) {
+                let load = Load::Progress(Box::new(gap));
+                self.stack.push(Work {
+                    node: id,
+                    stage,
+                    port,
+                    load,
+                });
+            }
             let (timed, position) = (at.timed, at.position_of(&item));
             let operator = match &mut at.run {
                 Run::Foreign(function) => {

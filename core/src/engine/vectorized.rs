@@ -703,6 +703,26 @@ fn admitted(
     mut batches: Vec<Batch>,
     out: &Out,
 ) -> Vec<Batch> {
+    let has_gaps = |batch: &Batch| match batch {
+        Batch::Chunk(chunk) => stage.gap_behind(&chunk.common).is_some(),
+        Batch::Items(items) => items
+            .iter()
+            .any(|(_, item)| stage.gap_behind(item).is_some()),
+        Batch::Mark(_) => false,
+    };
+    if stage.wants_gaps && batches.iter().any(has_gaps) {
+        for batch in std::mem::take(&mut batches) {
+            if !has_gaps(&batch) {
+                batches.push(batch);
+                continue;
+            }
+            for (row, item) in batch.into_items() {
+                let gap = stage.gap_behind(&item);
+                batches.push(Batch::Items(vec![(row, item)]));
+                batches.extend(gap.map(|progress| Batch::Mark(Mark { row, progress })));
+            }
+        }
+    }
     batches.retain_mut(|batch| {
         if let Batch::Chunk(chunk) = batch
             && chunk.keys.is_some()

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
-use super::{BuildError, Chunk, Item, Operator, Out, Ran, Table, config};
+use super::{BuildError, Chunk, Item, Operator, Out, Ran, StateGaps, Table, config};
 use crate::key::FullKey;
 use crate::registry::DropReason;
 use crate::value::Value;
@@ -19,23 +19,31 @@ struct Settings {
 struct Distinct {
     /// The last value of each key.
     last: Keyed<Option<Value>>,
+    gaps: StateGaps,
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let Settings { keys_max } = config(with)?;
     Ok(Box::new(Distinct {
         last: Keyed::new(keys_max),
+        gaps: StateGaps::default(),
     }))
 }
 
 impl Operator for Distinct {
+    fn state_gaps(&mut self, _port: usize) -> Option<&mut StateGaps> {
+        Some(&mut self.gaps)
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         self.last.charge(&item.key, &item, out);
         let entry = self.last.touch(&item.key);
-        if entry
-            .state
-            .as_ref()
-            .is_some_and(|last| last.same(&item.value))
+        // The value may have changed in a gap.
+        if !self.gaps.check(&mut item)
+            && entry
+                .state
+                .as_ref()
+                .is_some_and(|last| last.same(&item.value))
         {
             return out.drop(DropReason::Coalesced, &item);
         }
@@ -45,7 +53,7 @@ impl Operator for Distinct {
     }
 
     fn on_chunk(&mut self, _port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
-        if chunk.keys.is_some() {
+        if chunk.keys.is_some() || !self.gaps.gaps.is_empty() {
             return Ran::Alone(chunk.len(), chunk);
         }
         let entry = self.last.touch(&None);
@@ -75,6 +83,6 @@ impl Operator for Distinct {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        vec![&mut self.last]
+        self.gaps.with_tables(&mut self.last)
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::Value as Config;
 
 use super::{Out, Record};
-use crate::gap::{Cause, Gap, Scope, TIMES};
+use crate::gap::{Gap, Scope};
 use crate::key;
 use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, digest};
 use crate::progress::News;
@@ -138,9 +138,10 @@ impl Flow {
             Self::Pass | Self::Take => {}
             Self::Fork if item.origin.has(BOUNDED) => {}
             Self::Fork => item.origin.make_implicit(),
+            Self::Delay if !out.is_durable() => item.origin.make_implicit(),
             Self::Delay => item.origin.delay(item.time),
             Self::Retime => {
-                item.origin.delay(item.time);
+                Self::Delay.enter(item, out);
                 item.origin.id = item.origin.retimed(item.key.as_deref());
                 item.origin.flags &= !AHEAD;
             }
@@ -206,18 +207,12 @@ impl Keying {
     }
 }
 
-/// Whether all later results of a key depend on each of its items.
-pub(crate) fn accumulates(kind: &str, with: &Config) -> bool {
-    ["carry", "rolling", "with_time"].contains(&kind)
-        && with["size"].is_null()
-        && with["expire"].is_null()
-}
-
-/// Extend a gap to all later results of such a stage. They are tainted, but a filter may drop them.
-pub(crate) fn extend_gap(gap: &mut Gap) {
-    if gap.cause != Cause::BeforeStart {
-        gap.until = gap.until.max(TIMES.1);
-    }
+/// Whether the value of an item decides if a stage passes it on, or under which key.
+pub(crate) fn selects(kind: &str, with: &Config) -> bool {
+    let sets_key = Keying::of(kind, with, 0) != Keying::Same;
+    sets_key
+        || functions(with).any(drops)
+        || ["distinct", "filter", "hysteresis", "template"].contains(&kind)
 }
 
 /// Return how each function of a stage is called, followed by its name.

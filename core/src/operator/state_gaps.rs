@@ -1,6 +1,7 @@
 //! The gaps of a stage whose state depends on the order of its items, such as `scan`.
 //!
-//! The first item of a key after a gap is tainted. The stage keeps that taint for as long as its state depends on the item.
+//! The items of a key in a gap, and the first after it, are tainted. The stage keeps that taint for as long as its state
+//! depends on them.
 
 use super::gaps::{Gaps, Source};
 use super::keyed::Keyed;
@@ -16,7 +17,7 @@ const KEYS_MAX: usize = 1 << 16;
 #[allow(missing_debug_implementations, reason = "its tables may be large")]
 pub struct StateGaps {
     pub(super) gaps: Gaps,
-    /// For each key, the number of the last gap that has tainted it.
+    /// For each key, the number of the last gap that it has passed.
     tainted: Keyed<u64>,
     /// After so much event time without an item, a key has no state, ns.
     pub(super) expire: i64,
@@ -40,16 +41,14 @@ impl StateGaps {
         }
     }
 
-    /// Taint an item if its key has had a gap since its last one.
+    /// Taint an item that is in a gap of its key, or the first after one. Returns whether it is the latter.
     #[inline]
-    pub(super) fn check(&mut self, item: &mut Record) {
-        if !self.gaps.is_empty() {
-            self.check_key(item);
-        }
+    pub(super) fn check(&mut self, item: &mut Record) -> bool {
+        !self.gaps.is_empty() && self.check_key(item)
     }
 
     #[cold]
-    fn check_key(&mut self, item: &mut Record) {
+    fn check_key(&mut self, item: &mut Record) -> bool {
         let writers: Vec<_> = item.origin.writers().collect();
         let source = Source {
             key: &item.key,
@@ -65,14 +64,16 @@ impl StateGaps {
         let found =
             found.filter(|(_, gap)| gap.overlaps(item.time.saturating_sub(self.expire), last));
         let known = self.tainted.get(&item.key).map_or(0, |entry| entry.state);
-        if let Some(newest) = found
-            .map(|(number, _)| *number)
-            .max()
-            .filter(|n| *n > known)
-        {
+        let new = found.filter(|(number, _)| *number > known);
+        let new = new.map(|(number, gap)| (*number, gap.until));
+        let Some((newest, until)) = new.reduce(|a, b| (a.0.max(b.0), a.1.max(b.1))) else {
+            return false;
+        };
+        item.taints = crate::taint::join(item.taints, STATE_PARTIAL);
+        if item.time > until {
             self.tainted.touch(&item.key).state = newest;
-            item.taints = crate::taint::join(item.taints, STATE_PARTIAL);
         }
+        item.time > until
     }
 
     /// Stop tainting keys for the gaps that end at or before a time.

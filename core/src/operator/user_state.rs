@@ -12,7 +12,9 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed, keys_default};
-use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, Waiting, Watermarks};
+use super::watermark::{
+    self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, WAIT_MAX, Waiting, Watermarks,
+};
 use super::{
     BuildError, Chunk, Column, FEEDBACK, Item, Lead, Operator, Out, RESUME, Ran, Record, StateGaps,
     Table, config, load, save,
@@ -103,13 +105,14 @@ struct WithTime {
 
 pub(super) fn with_time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let Settings { clock, expire } = config(with)?;
-    let (watermarks, mut gaps) = (
+    let (mut watermarks, mut gaps) = (
         Watermarks::new(Clock::compile(&clock)?),
         StateGaps::default(),
     );
-    // A missing item may have set a timer for any later time.
+    // A key with a timer does not expire.
     let reach = expire.filter(|_| !clock.early).unwrap_or(i64::MAX);
     gaps.expire = reach;
+    watermarks.clock.has_timers = clock.early;
     Ok(Box::new(WithTime {
         watermarks,
         gaps,
@@ -266,6 +269,13 @@ impl Operator for WithTime {
                 self.proceed(waiting, out);
             }
             FEEDBACK => {
+                if self.watermarks.clock.has_timers {
+                    let delay = item
+                        .time
+                        .saturating_sub(self.watermarks.floor_of(&item.key));
+                    let longest = &mut self.watermarks.state.timer_delay;
+                    *longest = delay.clamp(0, WAIT_MAX).max(*longest);
+                }
                 self.watermarks.schedule(&item.key, item.time);
                 if !self.will_resume {
                     self.proceed(None, out);

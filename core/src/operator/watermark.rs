@@ -82,6 +82,8 @@ pub(super) struct State {
     day: WallClockMonitor,
     /// The longest wait of any writer, ns.
     pub(super) wait_max: i64,
+    /// The longest time from an item to a timer that a function has set for it, ns.
+    pub(super) timer_delay: i64,
     /// Whether it has had a key that any origin may write.
     has_shared_keys: bool,
     /// Whether a gap ends with the next event of its writer.
@@ -105,6 +107,7 @@ impl Default for State {
             day: WallClockMonitor::default(),
             wait_max: WAIT_MAX,
             has_shared_keys: false,
+            timer_delay: 0,
             has_unfinished_gaps: false,
         }
     }

@@ -1183,7 +1183,7 @@ class Pipeline(Generic[T, End]):
         combine: Callable[[T, Any], Any] | Expr | None = None,
         *,
         missing: Literal["drop", "wait", "none"] | None = None,
-        wait: EventDuration | None = None,
+        wait: Duration | None = None,
         partition_by: tuple[Expr, ...] | bool = True,
         keys_max: int | None = None,
         expire: EventDuration | None = None,
@@ -1233,7 +1233,7 @@ class Pipeline(Generic[T, End]):
             **key_settings(partition_by, keys_max),
         }
         if wait is not None:
-            config["wait"] = event_ns(wait, "wait")
+            config["wait"] = positive_ns(wait, "wait")
         stage = expiring(Stage("lookup_join", config, (Port(1, right, replay=True),)), expire)
         return self.stage(stage, *combined(combine), label="join")
 

@@ -206,7 +206,7 @@ mod tests {
             0 => table.clear(),
             1 => table.iter_mut().for_each(|entry| entry.state += 1),
             2..10 => table.remove(&key),
-            10..14 => table.lose(&key),
+            10..14 => drop(table.evict(&key)),
             14..24 => table.get_mut(&key).into_iter().for_each(|e| e.state += 3),
             _ => table.touch(&key).state += random >> 40,
         }

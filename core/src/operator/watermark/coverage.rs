@@ -15,6 +15,9 @@ use crate::origin::{ANY_SOURCE, WriterId};
 use crate::progress::News;
 use crate::registry::STATE_PARTIAL;
 
+/// A timer is taken to follow its item by up to this, or twice as much as any has, ns.
+const TIMER_DELAY_MIN: i64 = 60 * super::SECOND;
+
 /// Returns the first and the last time of the results that may be missing if items between two times are.
 pub(in crate::operator) type Widen = Box<dyn Fn(i64, i64) -> (i64, i64) + Send>;
 
@@ -30,16 +33,18 @@ impl Watermarks {
 
     fn has_gap(&self, key: &Key, first: i64, last: i64) -> bool {
         let known = self.keys.get(key).map(|entry| &entry.state);
-        let writers: Vec<_> = (known.iter().flat_map(|it| &it.sources))
+        let mut writers: Vec<_> = (known.iter().flat_map(|it| &it.sources))
             .map(WriterId::hash)
             .collect();
+        let count = writers.len();
+        writers.push(WriterId::default().hash());
         let source = Source {
             key,
             writers: &writers,
             is_shared: known.is_some_and(|it| it.writers.iter().any(|own| *own < PORTS)),
         };
         // A key waits for its only writer, however far behind that is.
-        let has_one_writer = writers.len() == 1 && !source.is_shared;
+        let has_one_writer = count == 1 && !source.is_shared;
         let applies = |gap: &Gap| {
             !(has_one_writer && gap.cause == Cause::Behind && gap.scope == Scope::Writer)
         };
@@ -253,7 +258,16 @@ impl Watermarks {
             // Their results have the merged origin.
             gap.scope = Scope::All;
         }
-        let (since, until) = (self.widen)(gap.since.max(TIMES.0), gap.until.min(TIMES.1));
+        let (since, mut until) = (self.widen)(gap.since.max(TIMES.0), gap.until.min(TIMES.1));
+        if self.clock.has_timers && gap.cause != Cause::BeforeStart {
+            // A missing item would have set a timer.
+            until = until.saturating_add(
+                self.state
+                    .timer_delay
+                    .saturating_mul(2)
+                    .max(TIMER_DELAY_MIN),
+            );
+        }
         gap.since = since.max(TIMES.0);
         gap.until = if gap.is_open() {
             NOTHING

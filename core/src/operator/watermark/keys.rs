@@ -21,7 +21,7 @@ const RESTING_MIN: usize = 4096;
 pub(super) struct KeyTime {
     /// The numbers of the origins that have written it. Some may have ended.
     pub(super) writers: Vec<u64>,
-    /// The writers of those origins, whose gaps apply to it.
+    /// The writers of those origins, whose gaps apply to it. Those of this graph itself always do.
     pub(super) sources: Vec<WriterId>,
     /// Its last item, if its timers can fire early.
     pub(super) last: Option<Box<Publication>>,
@@ -83,9 +83,9 @@ impl Watermarks {
         let known = &mut self.keys.touch(key).state;
         (known.writers).retain(|other| *other < PORTS || origins.get(other).is_some());
         let writer = origins.get(&number).map(|known| known.id.writer());
-        if let Some(writer) =
-            writer.filter(|it| it.producer != STORE && !known.sources.contains(it))
-        {
+        if let Some(writer) = writer.filter(|it| {
+            it.producer != STORE && *it != WriterId::default() && !known.sources.contains(it)
+        }) {
             known
                 .sources
                 .drain(..known.sources.len().saturating_sub(WRITERS_MAX - 1));
