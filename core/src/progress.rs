@@ -306,10 +306,7 @@ impl Report {
             return None;
         }
         let (mut all, mut seen) = (Vec::with_capacity(report.entries.len()), HashSet::new());
-        for (mut source, name, mut news) in report.entries.into_iter().rev() {
-            if source == ANY_SOURCE && matches!(news, News::Backlog(_) | News::CaughtUp(_)) {
-                source = 0;
-            }
+        for (source, name, mut news) in report.entries.into_iter().rev() {
             if !news.is_valid(producer, source) {
                 return None;
             }

@@ -83,7 +83,9 @@ def test_the_key_that_was_silent_for_longest_makes_room_and_fires_first(extent: 
     window = graph.pipe(IN).window(aggregate=count(), keys_max=2, **extent).into(OUT)
     for time, key in enumerate(["a", "b", "a", "c"], 1):
         graph.publish(IN, 1, time=time, key=key)
-    assert [(event.key, event.value, event.taints) for event in graph.replay(OUT).events] == [("b", 1, ["STATE_PARTIAL"])]
+    assert [(event.key, event.value, event.taints) for event in graph.replay(OUT).events] == [
+        ("b", 1, ["STATE_PARTIAL"])
+    ]
     graph.publish(IN, 1, time=5, key="b")
     graph.publish(IN, 1, time=1000, key="b")
     # `b` came back for `a`: nobody can tell whether its new result is all there is.

@@ -93,7 +93,9 @@ impl Expiring {
             } else {
                 self.stage.forget(&key, out);
                 self.last.remove(&key);
-                self.watermarks.forget(&key);
+                if !self.watermarks.has_given_up(&key, due) {
+                    self.watermarks.forget(&key);
+                }
             }
         }
         self.watermarks.pass_on(out);
@@ -123,7 +125,10 @@ impl Operator for Expiring {
         own.chain(self.stage.beat_of(port)).reduce(Beat::with)
     }
 
-    fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
+    fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
+        if self.watermarks.has_given_up(&item.key, item.time) {
+            item.mark(crate::registry::STATE_PARTIAL);
+        }
         let has_tables = self.stage.has_tables();
         for key in self.stage.keys_of(port, &item) {
             self.renew(&key, &item, out);

@@ -150,7 +150,7 @@ impl WithTime {
         let Some(arrival) = self.watermarks.arrive(0, &item.key, &item, time, out) else {
             return out.drop(DropReason::Ahead, &item);
         };
-        if self.watermarks.has_clock_offset(&arrival) || item.origin.has(BOUNDED) {
+        if self.watermarks.has_clock_offset(&arrival) {
             // Its time advances no watermark, but the timers of its own key still come before it.
             item.origin.flags |= ORDERED;
         }
@@ -162,7 +162,8 @@ impl WithTime {
 
     /// Pass the next key that is due to the callback. If there is none, pass the item that waits, and the progress.
     fn proceed(&mut self, waiting: Option<Item>, out: &mut Out) {
-        let passed = self.watermarks.take_due();
+        let passed =
+            (self.watermarks.take_due()).or_else(|| self.take_due_before(waiting.as_ref()?));
         let is_early = passed.is_none();
         let Some((key, due)) = passed.or_else(|| self.watermarks.take_early(out)) else {
             if let Some(item) = waiting {
@@ -200,6 +201,24 @@ impl WithTime {
         };
         out.side(RESUME, resumed);
         self.will_resume = true;
+    }
+
+    /// Return the key of an item that may be tainted, if it is due before that item. Its timers have taints of their own.
+    fn take_due_before(&mut self, item: &Item) -> Option<(Key, i64)> {
+        if self.gaps.gaps.is_empty() && item.taints & (STATE_EARLY | STATE_PARTIAL) == 0 {
+            return None;
+        }
+        let until = item.time.saturating_sub(self.watermarks.clock.behind);
+        let due = self
+            .watermarks
+            .due_of(&item.key)
+            .filter(|due| *due <= until)?;
+        self.watermarks
+            .is_ordered(&item.key, &item.origin)
+            .then(|| {
+                self.watermarks.unschedule(&item.key);
+                (item.key.clone(), due)
+            })
     }
 
     fn call_with(&mut self, mut item: Item, out: &mut Out) {

@@ -82,10 +82,14 @@ pub(super) struct State {
     day: WallClockMonitor,
     /// The longest wait of any writer, ns.
     pub(super) wait_max: i64,
+    /// The latest `News::Stored`.
+    stored_until: i64,
     /// The longest time from an item to a timer that a function has set for it, ns.
     pub(super) timer_delay: i64,
     /// Whether it has had a key that any origin may write.
     has_shared_keys: bool,
+    /// Whether a key has been due in an open gap.
+    has_given_up: bool,
     /// Whether a gap ends with the next event of its writer.
     has_unfinished_gaps: bool,
 }
@@ -107,7 +111,9 @@ impl Default for State {
             day: WallClockMonitor::default(),
             wait_max: WAIT_MAX,
             has_shared_keys: false,
+            has_given_up: false,
             timer_delay: 0,
+            stored_until: 0,
             has_unfinished_gaps: false,
         }
     }
@@ -153,6 +159,8 @@ pub(super) struct Watermarks {
     /// The origin, the time and a number of each item that the stage holds although its origin has advanced. Each is also
     /// listed under the origin 0.
     holds: BTreeSet<(u64, i64, u64)>,
+    /// Whether `TICK` may have to be passed on.
+    has_tick: bool,
     /// The present time of storage.
     now: i64,
     /// The number of each origin, by input.
@@ -195,6 +203,7 @@ impl Watermarks {
             early: BTreeSet::new(),
             clock_report: None,
             holds: BTreeSet::new(),
+            has_tick: false,
             now: 0,
             numbers: BTreeMap::new(),
             last: None,
@@ -396,6 +405,7 @@ impl Watermarks {
             epoch,
             news,
         } = progress;
+        self.has_tick = origin.name == passing::TICK || matches!(news, News::Retired(_));
         match news {
             _ if self.clock.watermark && !matches!(news, News::Gap(_)) => {}
             News::Reached { .. } | News::Writes(_) if self.clock.has_own_time() => {}

@@ -1,36 +1,83 @@
-"""Runs a plan in a simulated mesh, with nodes for its devices and its consumers."""
+"""Runs a plan in a simulated mesh under closed rules, with nodes for its devices and its consumers."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import shutil
 import time
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
+from unittest import mock
 
 import meshfold as mf
 from meshfold.actors import Effects
 from meshfold.testing import Fault as Outage
-from meshfold.testing import SimulatedMesh, simulate
+from meshfold.testing import SimulatedMesh, SimulatedSource, simulate
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
+from meshfold_mesh.log.client.entry_reader import EntryReader, StreamMessage
+from meshfold_mesh.log.entry import pack, unpack
+from meshfold_native import Gap
+from meshfold_security import Header
 from testing.tests.differential.oracle import SECOND
-from testing.tests.differential.outcome import REPLAY, Outcome, consumer_name
-from testing.tests.differential.plan import Consumer, Fault, Plan, Reading, Rewind
+from testing.tests.differential.outcome import PROMPT, REPLAY, Outcome, consumer_name
+from testing.tests.differential.plan import (
+    OFFLINE_MAX_S,
+    STEP_S,
+    VICTIM,
+    Consumer,
+    Fault,
+    Plan,
+    Reading,
+    Rewind,
+)
 from testing.tests.differential.stages import build, gateway_file, input_route, output_route
 
 #: The site of the devices and the first of several consumers, if the plan has a link.
 FIELD: Final = "field"
 AUDITOR: Final = "auditor"
-#: Seconds within which all results must be final after the last step. A quiet producer reports once a minute.
-FINAL_S: Final = 150
+#: The node whose sources carry all devices, in that layout.
+GATEWAY: Final = "gateway"
+GRACE: Final = "30d"
+#: Seconds within which all results must be final after the last step. Reports can be three minutes apart.
+FINAL_S: Final = 300
 #: Seconds for which a result that is repeated can still appear.
 REPEAT_S: Final = 3
 
 
 def run_in_mesh(plan: Plan) -> Outcome:
-    return simulate(lambda mesh: _Run(plan, mesh).run(), seed=plan.seed)
+    async def scenario(mesh: SimulatedMesh) -> Outcome:
+        run = _Run(plan, mesh)
+        poll = EntryReader.poll
+
+        async def lossy(reader: EntryReader) -> StreamMessage | None:
+            return run.without_hidden(await poll(reader))
+
+        with mock.patch.object(EntryReader, "poll", lossy):
+            return await run.run()
+
+    return simulate(scenario, seed=plan.seed, rules=_rules(plan), grace=GRACE)
+
+
+def _rules(plan: Plan) -> str:
+    offline_max = f'roles.device.offline_max = "{OFFLINE_MAX_S}s"' if plan.loss == "long outage" else ""
+    return f"""
+        roles.device.publishes = ["shared/meter/>"]
+        {offline_max}
+        roles.worker.reads = ["*/meter/*", "*/meter/*@*", "shared/results/*@*"]
+        roles.worker.reads_since = 2020-01-01
+        roles.worker.publishes = ["shared/results/*"]
+        roles.worker.runs = ["*"]
+        nodes.device = ["truck-*", "{GATEWAY}"]
+        nodes.worker = ["worker-*", "{AUDITOR}", "{PROMPT}", "{REPLAY}"]
+    """
+
+
+async def _gaps(node: mf.Node, name: str) -> list[Gap]:
+    """Return the gaps that the history of an output shows."""
+    history = await node.history(output_route(name))
+    return [Gap("lost", gap.since, gap.until) for gap in history.gaps]
 
 
 class _Run:
@@ -43,6 +90,12 @@ class _Run:
         #: the site and the nodes of each device and each worker
         self._nodes: dict[str, tuple[SimulatedMesh, list[str]]] = {}
         self._kills = 0
+        self._sources = {side: SimulatedSource() for side in plan.sides}
+        #: the readings of the devices that cannot reach their source
+        self._buffers: dict[str, list[Reading]] = {}
+        #: what happens to the next reading, and the signer, route, run and number of each lost one
+        self._loss = ""
+        self._hidden: set[tuple[bytes, bytes, bytes, int]] = set()
         self._versions = [plan.first_version(number) for number in range(len(plan.consumers))]
 
     async def run(self) -> Outcome:
@@ -56,14 +109,18 @@ class _Run:
                 await (self._publish(step) if isinstance(step, Reading) else self._inject(step))
         await self._wait_until(plan.close_s)
         await self._wait_for_rewinds()
-        replay = partial(self._consume, None, self._input(0, self._mesh), self._mesh)
+        replay = partial(self._consume, REPLAY, self._input(0, self._mesh), self._mesh)
         await self._mesh.start((REPLAY, replay))
         sites = {consumer_name(number): self._site_of(number) for number in range(len(plan.consumers))}
-        await self._collect(sites | {REPLAY: self._mesh})
+        await self._collect(sites | {PROMPT: self._mesh, REPLAY: self._mesh})
         for site in dict.fromkeys((self._mesh, self._field)):
+            status = await site.status()
+            findings = [*status.problems, *status.warnings]
             for row in (await site.command("consumer ls --json")).json["consumers"]:
-                lost = {"late": row["counters"].get("late", 0), "dead": row["dead"], "missed": row["missed"]}
-                if any(lost.values()):
+                if row["counters"].get("late") and any(row["name"] in line for line in findings):
+                    self._outcome.late.add(row["name"])
+                lost = {"dead": row["dead"], "missed": row["missed"]}
+                if any(lost.values()) and not plan.loss:
                     self._outcome.problems.append(f"{row['name']}: {lost}")
         return self._outcome
 
@@ -99,16 +156,17 @@ class _Run:
     async def _start(self) -> None:
         plan = self._plan
         if plan.driver == "link":
-            self._field = await self._mesh.add_site(FIELD)
+            self._field = await self._mesh.add_site(FIELD, rules=_rules(plan), grace=GRACE)
             await self._mesh.link(self._field, back=["*/meter/*", "shared/results/*"])
-        # A member can read only what was stored after it joined.
-        for site in dict.fromkeys((self._mesh, self._field)):
-            await site.start(AUDITOR)
-            await site.stop(AUDITOR)
-        await self._mesh.start(REPLAY)
-        await self._mesh.stop(REPLAY)
-        self._nodes = {device: (self._field, [device]) for device in plan.clocks}
-        await self._field.start(*plan.clocks)
+        if plan.loss == "dead letter":
+            self._mesh.allow_failures("out of range")
+        has_source = plan.layout == "source"
+        self._nodes = {device: (self._field, [GATEWAY if has_source else device]) for device in plan.clocks}
+        await (
+            self._field.start((GATEWAY, self._read_sources))
+            if has_source
+            else self._field.start(*plan.clocks)
+        )
         for number, consumer in enumerate(plan.consumers):
             site = self._site_of(number)
             source = output_route(consumer_name(number - 1)) if number else self._input(0, site)
@@ -118,73 +176,146 @@ class _Run:
             self._nodes[f"worker-{number}"] = (site, names)
             for name in names:
                 await site.start((name, partial(self._consume, number, source, site)))
+        await self._mesh.start(
+            (PROMPT, partial(self._consume, PROMPT, self._input(0, self._mesh), self._mesh))
+        )
         assert time.time_ns() < plan.start_ns
+
+    async def _read_sources(self, node: mf.Node, stop: asyncio.Event) -> None:
+        for side, source in self._sources.items():
+            node.source(
+                f"side-{side}", source.connector(replays=True), into=input_route(self._plan, side, VICTIM)
+            )
 
     async def _consume(
         self,
-        number: int | None,
+        number: int | str,
         source: mf.Route[float],
         site: SimulatedMesh,
         node: mf.Node,
         stop: asyncio.Event,
     ) -> None:
-        """:param number: that of a consumer, or None for the replay"""
-        name = REPLAY if number is None else consumer_name(number)
-        consumer = Consumer(self._plan.stages) if number is None else self._versions[number]
+        """:param number: that of a consumer, or the name of one that has all stages"""
+        name = number if isinstance(number, str) else consumer_name(number)
+        consumer = Consumer(self._plan.stages) if isinstance(number, str) else self._versions[number]
+
+        async def record(event: mf.Event[float]) -> None:
+            self._outcome.record_result(event, time.time_ns())
+
+        async def forward(event: mf.Event[float]) -> None:
+            await node.publish(
+                output_route(name), event.value, device=event.device, key=event.key, time=event.time
+            )
+
+        if name == PROMPT:
+            node.on(output_route(name), name="timing")(record)
+        if consumer.is_handler:
+            node.on(source, name=name)(forward)
+            return
         if self._plan.driver == "gateway":
             file = site.root_key.with_name(f"{name}.toml")
             file.write_text(gateway_file(name, consumer.stages, source, output_route(name)))
             await Gateway(file, GatewayEnvironment(Effects(), {})).run(node, stop)
             return
-        right = self._input(1, site)
         options: dict[str, Any] = {"failover": consumer.failover}
         if consumer.partitions:
-            has_join = any(stage.kind == "join" for stage in consumer.stages)
+            further = [self._input(side, site) for side in consumer.further_sides]
             options = {
                 "partitions": consumer.partitions,
-                "by": dict.fromkeys((source, right)) if has_join else None,
+                "by": dict.fromkeys((source, *further)) if further else None,
             }
         options["reset_state"] = bool(self._plan.rewinds)
-        build(node.pipe(source), consumer.stages, right).into(output_route(name), name=name, **options)
+        build(node.pipe(source), consumer.stages, self._input(1, site), self._input(2, site)).into(
+            output_route(name), name=name, **options
+        )
 
     async def _wait_until(self, at_s: int) -> None:
-        def left_s() -> float:
-            return max(0, self._plan.time_ns(at_s) - time.time_ns()) / SECOND
-
-        if left_s() > 1:
-            # What is in flight would time out during a jump.
-            await self._mesh.advance(1)
-            await self._mesh.skip(left_s())
-        await self._mesh.advance(left_s())
+        while (left_s := (self._plan.time_ns(at_s) - time.time_ns()) / SECOND) > 1e-3:
+            is_watched = round(at_s - left_s) in self._plan.watched or left_s < 2
+            await (self._mesh.advance(min(1, left_s)) if is_watched else self._mesh.skip(left_s))
 
     async def _publish(self, reading: Reading) -> None:
-        node = await self._mesh.until(lambda: self._field.node(reading.device))
-        event = await node.publish(
-            input_route(self._plan, reading.side, reading.device),
-            float(reading.value),
-            key=reading.key,
-            time=None if reading.time_s is None else self._plan.time_ns(reading.time_s),
-            until="broker" if reading.at_s == 0 else None,
-        )
-        self._outcome.record(reading, event.time)
+        plan = self._plan
+        time_ns = None if reading.time_s is None else plan.time_ns(reading.time_s)
+        loss, self._loss = self._loss, ""
+        if plan.layout != "source":
+            node = await self._mesh.until(lambda: self._field.node(reading.device))
+            route = input_route(plan, reading.side, reading.device)
+            if loss:
+                self._hidden.add(
+                    (
+                        bytes.fromhex(node.id),
+                        route.addr.tag,
+                        node.graph.incarnation,
+                        node.graph.flow.published(route) + 1,
+                    )
+                )
+            event = await node.publish(route, float(reading.value), key=reading.key, time=time_ns)
+            self._outcome.record(reading, event.time)
+        elif reading.device in self._buffers and not loss:
+            self._buffers[reading.device].append(reading)
+        else:
+            self._sources[reading.side].send(
+                "no number" if loss else float(reading.value), key=reading.key, time=time_ns
+            )
+            self._outcome.record(reading, time_ns or 0)
 
     async def _inject(self, fault: Fault) -> None:
         site, names = self._nodes.get(fault.who, (self._mesh, ["relay"]))
-        if fault.what == "disconnect":
+        if fault.what == "disconnect" and names == [GATEWAY]:
+            self._buffers[fault.who] = []
+        elif fault.what == "disconnect":
             self._outages[fault.who] = site.disconnect(*names)
-        elif fault.what == "reconnect" and fault.who in self._outages:
-            self._outages.pop(fault.who).end()
+        elif fault.what == "reconnect":
+            await self._reconnect(fault.who)
         elif fault.what == "kill":
             self._kills += 1
             name = names[self._kills % len(names)]
             site.kill(name)
             site.launch(name)
-        elif fault.what == "retire":
-            node = await site.until(lambda: site.node(fault.who))
-            for side in self._plan.sides:
-                await node.share(input_route(self._plan, side, fault.who)).reached("broker", timeout=FINAL_S)
-            await site.stop(fault.who)
-            await site.command(f"node retire {fault.who}")
+        elif fault.what == "refill":
+            self._field.wipe_broker()
+        else:
+            await self._cause_loss(fault.what, site, fault.who)
+
+    async def _reconnect(self, who: str) -> None:
+        if who in self._outages:
+            self._outages.pop(who).end()
+        for reading in self._buffers.pop(who, ()):
+            await self._publish(reading)
+
+    async def _cause_loss(self, what: str, site: SimulatedMesh, name: str) -> None:
+        if what in ("lose", "reject"):
+            self._loss = what
+        elif what == "step clock":
+            site.set_clock(name, -STEP_S)
+        elif what == "retire":
+            site.kill(name)
+            await site.command(f"node retire {name}")
+        elif what == "replace":
+            site.kill(name)
+            await self._reconnect(name)
+            await site.replace(name)
+        elif what in ("image", "restore"):
+            site.kill(name)
+            folders = [site.folder(name), site.root_key.with_name("image")]
+            source, target = folders if what == "image" else reversed(folders)
+            shutil.rmtree(target, ignore_errors=True)
+            shutil.copytree(source, target)
+            site.launch(name)
+
+    def without_hidden(self, entry: StreamMessage | None) -> StreamMessage | None:
+        """Return an entry without the frames that have a lost event. Nobody refills them."""
+
+        def is_kept(frame: bytes) -> bool:
+            header = Header.parse(frame)
+            run = header.sender_tag, header.address_tag, header.incarnation
+            return all((*run, header.first_seq + more) not in self._hidden for more in range(header.n_events))
+
+        if not (self._hidden and entry and entry.data and ".meter." in entry.subject):
+            return entry
+        frames = list(filter(is_kept, unpack(entry.data)))
+        return entry._replace(data=pack(frames)) if frames else None
 
     async def _collect(self, sites: dict[str, SimulatedMesh]) -> None:
         """Read each output from its start, until it has all results or they are overdue."""
@@ -196,11 +327,13 @@ class _Run:
 
         for site in dict.fromkeys(sites.values()):
             await site.start((AUDITOR, partial(auditor, site)))
-        expected = {name: outcome.expected(name) for name in sites}
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(FINAL_S):
-                while any(expected[name].total() > outcome.final(name).total() for name in sites):
-                    await self._mesh.advance(1)
+        deadline_s = self._mesh.elapsed_s + FINAL_S
+        while self._mesh.elapsed_s < deadline_s:
+            await self._mesh.advance(10)
+            for name, site in sites.items():
+                outcome.gaps[name] = await _gaps(await site.until(partial(site.node, AUDITOR)), name)
+            if not outcome.differences():
+                break
         await self._mesh.advance(REPEAT_S)
 
     def _read_into(self, node: mf.Node, name: str, events: list[mf.Event[Any]]) -> None:

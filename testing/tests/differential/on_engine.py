@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack
-from itertools import groupby
+from itertools import compress, groupby
+from operator import not_
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -16,10 +17,11 @@ from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns
 from meshfold_mesh.log.supersessions import KEEP_ORIGINS_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
+    STORE_PRODUCER,
     Batch,
+    Gap,
     Report,
     batch_events,
-    end_report,
     events_report,
     install_announcer,
     keep_origins,
@@ -27,13 +29,27 @@ from meshfold_native import (
     progress_interval,
     push_events,
     push_progress,
+    report_gaps,
     set_batch_origins,
     set_storage_time,
+    shed_state,
+    take_gaps,
     take_progress,
 )
-from testing.tests.differential.oracle import SECOND
-from testing.tests.differential.outcome import REPLAY, Outcome, consumer_name
-from testing.tests.differential.plan import DAY_S, Consumer, Fault, Plan, Reading, Rewind
+from testing.tests.differential.oracle import SECOND, Row
+from testing.tests.differential.outcome import PROMPT, REPLAY, Outcome, consumer_name
+from testing.tests.differential.plan import (
+    DAY_S,
+    OFFLINE_MAX_S,
+    STEP_S,
+    UNDECLARED,
+    VICTIM,
+    Consumer,
+    Fault,
+    Plan,
+    Reading,
+    Rewind,
+)
 from testing.tests.differential.stages import build, input_route, output_route
 
 #: Each task draws the probabilities that it reads in a second, and that it takes a checkpoint after an entry.
@@ -41,6 +57,9 @@ READS: Final = (0.1, 0.7, 1.0)
 COMMITS: Final = (0.0, 0.05, 0.3, 1.0)
 #: A task that stored nothing for more than eight days would stop counting for its readers.
 COMMIT_NS_MAX: Final = DAY_S * SECOND
+#: A writer reports this long after an event, and then at doubling intervals up to the maximum.
+QUIET_NS: Final = 6 * SECOND
+INTERVAL_NS_MAX: Final = 180 * SECOND
 
 
 class Entry(NamedTuple):
@@ -64,6 +83,14 @@ class Store:
         self.entries: list[tuple[int, Entry]] = []
         #: by producer: the event time of each of its rewinds
         self.rewinds: dict[bytes, tuple[int, ...]] = {}
+        #: These are repeated, so that the time of storage advances without writers.
+        self.retirements: list[Entry] = []
+
+    def refill(self, time_ns: int) -> None:
+        """Let the inputs up to a time be stored again at that time, one producer after the other."""
+        is_lost = [ns <= time_ns and "/meter/" in entry.route.text for ns, entry in self.entries]
+        lost = sorted(compress(self.entries, is_lost), key=lambda row: (row[1].producer, row[1].route.text))
+        self.entries = [*((time_ns, entry) for _, entry in lost), *compress(self.entries, map(not_, is_lost))]
 
     def add(self, entries: list[Entry]) -> None:
         self.entries += [(self.clock.wall_ns, entry) for entry in entries]
@@ -88,26 +115,27 @@ def _in_batches(entries: list[Entry]) -> Iterator[Entry]:
         yield batch[0]._replace(events=[event for entry in batch for event in entry.events])
 
 
-class Device:
-    """A producer with an outbox."""
+class Writer:
+    """A producer with an outbox, which reports its clock and announces its backlog."""
 
     def __init__(self, plan: Plan, name: str, store: Store) -> None:
         self._plan = plan
         self._name = name
         self._store = store
-        self._producer = _tag("source" if plan.layout == "source" else name)
+        self.producer = _tag(name)
         self._outbox: list[Entry] = []
         self._runs = 0
-        self._is_retired = False
+        #: by route: an empty entry, the maximum age, and the times of the last event and the next report
+        self._reports: dict[mf.Route[float], tuple[Entry, int | None, int, int]] = {}
         self.is_online = True
+        self._was_offline = False
+        self.skew_ns = 0
         self._start()
 
     def _start(self) -> None:
         self._runs += 1
         incarnation = _tag(f"{self._name} {self._runs}")
-        self._graph = mf.Graph(producer=self._producer, incarnation=incarnation, clock=self._store.clock)
-        self._routes = [input_route(self._plan, side, self._name) for side in self._plan.sides]
-        self._taps = [self._graph.links.tap(route) for route in self._routes]
+        self._graph = mf.Graph(producer=self.producer, incarnation=incarnation, clock=self._store.clock)
 
     def kill(self) -> None:
         self.close()
@@ -116,38 +144,84 @@ class Device:
     def close(self) -> None:
         self._graph.close()
 
-    def _entry(self, side: int) -> Entry:
-        device = self._name if self._plan.layout == "fleet" else None
-        return Entry(input_route(self._plan, side), self._routes[side], device, self._producer, [])
+    @property
+    def now_ns(self) -> int:
+        return self._store.clock.wall_ns + self.skew_ns
 
-    def publish(self, reading: Reading) -> int:
-        entry = self._entry(reading.side)
-        time_ns = None if reading.time_s is None else self._plan.time_ns(reading.time_s)
-        event = self._graph.publish(entry.route, float(reading.value), key=reading.key, time=time_ns)
-        batch = self._taps[reading.side].drain()
+    def publish(self, entry: Entry, row: Row, age: int | str, *, is_lost: bool = False) -> None:
+        """:param age: as in `Plan.ages`"""
+        with self._graph.links.tap(entry.route) as tap:
+            self._graph.publish(entry.route, row.value, device=row.device, key=row.key, time=row.time)
+            batch = tap.drain()
         assert batch is not None
-        meta = set_batch_origins(batch.meta, "key") if self._plan.layout == "source" else batch.meta
-        self._outbox.append(entry._replace(events=_events(entry.route, batch, meta, entry.device)))
-        return event.time
+        meta = batch.meta
+        if age != 0:
+            kind: Any = "key" if self._plan.layout == "source" else "device"
+            meta = set_batch_origins(meta, kind, published_ns=self.now_ns, bounded=isinstance(age, int))
+        if entry.route not in self._reports and self._plan.loss == "long outage":
+            self._outbox.append(entry._replace(report=Report().waits(OFFLINE_MAX_S * SECOND).encode()))
+        if is_lost:
+            self._outbox.append(entry._replace(report=Report().gap(Gap("lost", None, self.now_ns)).encode()))
+        else:
+            self._outbox.append(entry._replace(events=_events(entry.route, batch, meta, entry.device)))
+        now_ns = self._store.clock.wall_ns
+        next_ns = min(
+            now_ns + QUIET_NS, self._reports[entry.route][3] if entry.route in self._reports else NEVER
+        )
+        age_ns = age * SECOND if isinstance(age, int) else None if age == UNDECLARED else 2**63 - 1
+        self._reports[entry.route] = entry, age_ns, now_ns, next_ns
 
-    def report_progress(self) -> None:
-        if self._plan.clocks[self._name] == "stamped" and not self._is_retired:
-            report = Report().clock(self._store.clock.wall_ns, 0).encode()
-            self._outbox = [entry for entry in self._outbox if entry.events]
-            self._outbox += [self._entry(side)._replace(report=report) for side in self._plan.sides]
+    def state(self, report: Report) -> None:
+        """Add a report to each route that it writes."""
+        self._outbox += [entry._replace(report=report.encode()) for entry, *_ in self._reports.values()]
+
+    def lose_disk(self) -> None:
+        self._outbox = []
+        self.kill()
 
     def retire(self) -> None:
-        self._is_retired = True
-        self._store.add([self._entry(side)._replace(report=end_report()) for side in self._plan.sides])
+        """Store the end of its origins, and continue as a successor."""
+        self._outbox = []
+        self.state(Report().retired(self._store.clock.wall_ns))
+        self._store.add(self._outbox)
+        self._store.retirements += self._outbox
+        self._reports = {}
+        self.producer = _tag(self.producer.hex())
+        self.lose_disk()
 
     def upload(self, dice: Random) -> None:
         """Store the outbox. Routes have no common order, so one may be uploaded before the other."""
-        if self.is_online:
-            if dice.random() < 0.5:
-                first = dice.choice(self._routes)
-                self._outbox.sort(key=lambda entry: entry.route != first)
-            self._store.add(list(_in_batches(self._outbox)))
-            self._outbox = []
+        was_offline, self._was_offline = self._was_offline, not self.is_online
+        if not self.is_online:
+            return
+        now_ns = self._store.clock.wall_ns
+        for route, (entry, age_ns, last_ns, next_ns) in self._reports.items():
+            if was_offline and any(own.route == route for own in self._outbox):
+                self._store.add([entry._replace(report=Report().backlog(self.now_ns).encode())])
+            if was_offline or now_ns >= next_ns:
+                self._outbox.append(entry._replace(report=Report().clock(self.now_ns, age_ns).encode()))
+                pause_ns = min(max(QUIET_NS, now_ns - last_ns), INTERVAL_NS_MAX)
+                self._reports[route] = entry, age_ns, last_ns, now_ns + pause_ns
+        if self._outbox and dice.random() < 0.5:
+            first = dice.choice(self._outbox).route
+            self._outbox.sort(key=lambda entry: entry.route != first)
+        self._store.add(list(_in_batches(self._outbox)))
+        self._outbox = []
+
+
+class Handler(Writer):
+    """Publishes the readings of a fleet again, with their devices, keys and times."""
+
+    _offset = 0
+
+    def upload(self, dice: Random) -> None:
+        output = output_route(consumer_name(0))
+        for _, entry in self._store.entries[self._offset :]:
+            for event in entry.events if entry.given == input_route(self._plan, 0) else ():
+                row = Row(event.device, event.key, event.time, event.value)
+                self.publish(Entry(output, output, None, self.producer, []), row, "unbounded")
+        self._offset = len(self._store.entries)
+        super().upload(dice)
 
 
 class Task:
@@ -163,19 +237,18 @@ class Task:
         store: Store,
         outcome: Outcome,
     ) -> None:
-        self._name = name
+        self.name = name
         dice = Random(f"{outcome.plan.seed} {name} {partition}")
-        self.reads = dice.choice(READS)
-        self._commits = dice.choice(COMMITS)
+        self.reads = 1.0 if name == PROMPT else dice.choice(READS)
+        self._commits = 0.0 if name == PROMPT else dice.choice(COMMITS)
         self._partition = partition
         self._producers = [_tag(f"{name} {number}") for number in range(consumer.partitions or 1)]
         self._consumer = consumer
         self._store = store
         self._outcome = outcome
-        self._right = input_route(outcome.plan, 1)
+        self._further = input_route(outcome.plan, 1), input_route(outcome.plan, 2)
         self._source = source
-        has_join = any(stage.kind == "join" for stage in consumer.stages)
-        self._inputs = [source, self._right] if has_join else [source]
+        self._inputs = [source, *(input_route(outcome.plan, side) for side in consumer.further_sides)]
         self.output = output_route(name)
         #: the rewinds upstream that it has applied
         self._applied: dict[bytes, tuple[int, ...]] = {}
@@ -194,7 +267,9 @@ class Task:
         self._graph = graph = mf.Graph(
             producer=producer, incarnation=self._runs.to_bytes(8), clock=self._store.clock
         )
-        build(graph.pipe(self._source), self._consumer.stages, self._right).into(self.output, name="stages")
+        build(graph.pipe(self._source), self._consumer.stages, *self._further).into(
+            self.output, name="stages"
+        )
         self._announcer = install_announcer(graph, self.output, 1, self._epoch)
         self._tap = graph.links.tap(self.output)
         self._offset, state = self._saved
@@ -206,15 +281,36 @@ class Task:
 
     def close(self) -> None:
         count, failures = self._graph.failures()
-        if count:
-            self._outcome.problems.append(f"{self._name}: {count} failures, such as {failures[0]}")
-        for operator in self._graph.operators():
-            lost = {
-                why: number for why, number in operator.dropped.items() if why in ("late", "ahead") and number
-            }
-            if lost:
-                self._outcome.problems.append(f"{self._name}: dropped {lost}")
+        if count and self._outcome.plan.loss != "dead letter":
+            self._outcome.problems.append(f"{self.name}: {count} failures, such as {failures[0]}")
+        if any(gap.cause == "late" for *_, gap in take_gaps(self._graph)):
+            self._outcome.late.add(self.name)
         self._graph.close()
+
+    def shed(self) -> None:
+        shed_state(self._graph)
+
+    def replay(self, dice: Random) -> None:
+        """Read the store, with the knowledge of its writers that a new consumer has."""
+        entries = [entry for _, entry in self._store.entries if entry.given in self._inputs and entry.events]
+        routes = {entry.route: entry for entry in entries}.values()
+        set_storage_time(self._graph, self._store.entries[0][0] if entries else 1)
+        for entry in routes:
+            self._push(entry, Report().unread(0, entry.device is None).encode(), STORE_PRODUCER)
+        last = {
+            (entry.route, entry.producer): (ns, entry)
+            for ns, entry in self._store.entries
+            if entry.given in self._inputs and entry.events
+        }
+        for stored_ns, entry in last.values():
+            self._push(entry, Report().stored(stored_ns).encode(), entry.producer)
+        self.read(dice)
+        for entry in routes:
+            self._push(entry, Report().unread(None, False).encode(), STORE_PRODUCER)
+        self.commit()
+
+    def _push(self, entry: Entry, report: bytes, producer: bytes) -> None:
+        push_progress(self._graph, entry.given, report, producer, entry.route.addr.tag, entry.device)
 
     def rewind(self, dice: Random, consumer: Consumer | None = None, since_ns: int = NEVER) -> None:
         """Deploy a version, and correct the results from a time on, and those of superseded inputs."""
@@ -255,7 +351,7 @@ class Task:
                 if until_ns < NEVER:
                     report = limit_report(report, until_ns)
                     keep_origins(graph, stored_ns + KEEP_ORIGINS_NS)
-                push_progress(graph, entry.given, report, entry.producer, entry.route.addr.tag, entry.device)
+                self._push(entry, report, entry.producer)
             if dice.random() < self._commits or stored_ns > self._committed_ns + COMMIT_NS_MAX:
                 self.commit()
         graph.advance()
@@ -300,9 +396,16 @@ class _Run:
         self._clock = LogClock()
         self._clock.wall_ns = plan.start_ns
         self._store = Store(self._clock)
-        self._devices = {name: Device(plan, name, self._store) for name in plan.clocks}
-        for device in self._devices.values():
-            stack.callback(device.close)
+        self._devices = {name: Writer(plan, name, self._store) for name in plan.clocks}
+        self._handlers = [Handler(plan, "handler", self._store)] if plan.consumers[0].is_handler else []
+        for writer in (*self._devices.values(), *self._handlers):
+            stack.callback(writer.close)
+        if plan.layout == "source":
+            self._devices = dict.fromkeys(plan.clocks, self._devices[VICTIM])
+        #: the readings of the devices that cannot reach their source
+        self._buffers: dict[str, list[Reading]] = {}
+        self._loses_next = False
+        self._refilled_ns = 0
         self._workers: dict[str, list[Task]] = {}
         source = input_route(plan, 0)
         #: the rewinds that wait for their consumer, and the first consumer that may have to follow one
@@ -310,9 +413,11 @@ class _Run:
         self._outdated = len(plan.consumers)
         for number in range(len(plan.consumers)):
             consumer = plan.first_version(number)
-            self._workers[f"worker-{number}"] = self._tasks_of(consumer_name(number), consumer, source)
+            if not consumer.is_handler:
+                self._workers[f"worker-{number}"] = self._tasks_of(consumer_name(number), consumer, source)
             source = output_route(consumer_name(number))
         self._tasks = [task for tasks in self._workers.values() for task in tasks]
+        self._tasks += self._tasks_of(PROMPT, Consumer(plan.stages), input_route(plan, 0))
 
     def _tasks_of(self, name: str, consumer: Consumer, source: mf.Route[Any]) -> list[Task]:
         tasks = [
@@ -325,31 +430,40 @@ class _Run:
 
     def run(self) -> Outcome:
         plan = self._plan
-        for at_s, steps in groupby(plan.steps, lambda step: step.at_s):
+        steps = {at_s: list(own) for at_s, own in groupby(plan.steps, lambda step: step.at_s)}
+        ends = (plan.close_s + more for more in (0, 200))
+        for at_s in sorted({*steps, *plan.watched, *range(DAY_S, plan.close_s, DAY_S), *ends}):
             self._clock.wall_ns = plan.time_ns(at_s)
-            for step in steps:
+            for step in steps.get(at_s, ()):
                 self._do(step)
             # A seed for each second keeps the rest of a run as it is when steps are removed.
-            self._pass_second(Random(f"{plan.seed} {at_s}"))
-        self._clock.wall_ns = max(self._clock.wall_ns + SECOND, plan.time_ns(plan.close_s))
+            self._pass_second(Random(f"{plan.seed} {at_s}"), is_quiet=at_s not in plan.watched)
         dice = Random(plan.seed)
-        for device in self._devices.values():
-            device.report_progress()
-            device.upload(dice)
         while self._rewinds or self._outdated < len(plan.consumers):
             self._continue_rewinds(dice)
-        for task in (*self._tasks, *self._tasks_of(REPLAY, Consumer(plan.stages), input_route(plan, 0))):
+        for task in self._tasks:
             task.read(dice)
             task.commit()
-        for name in (*map(consumer_name, range(len(plan.consumers))), REPLAY):
-            entries = (entry for _, entry in self._store.entries if entry.given == output_route(name))
-            self._outcome.stored[name] = [
-                event
-                for entry in entries
-                for event in entry.events
-                if event.time < _superseded_ns(entry, self._store.rewinds)
-            ]
+        self._store.refill(self._refilled_ns)
+        self._tasks_of(REPLAY, Consumer(plan.stages), input_route(plan, 0))[0].replay(dice)
+        for name in (*map(consumer_name, range(len(plan.consumers))), PROMPT, REPLAY):
+            self._collect(name)
         return self._outcome
+
+    def _collect(self, name: str) -> None:
+        route = output_route(name)
+        entries = [(ns, entry) for ns, entry in self._store.entries if entry.given == route]
+        self._outcome.stored[name] = [
+            event
+            for _, entry in entries
+            for event in entry.events
+            if event.time < _superseded_ns(entry, self._store.rewinds)
+        ]
+        gaps = {(e.producer, gap.id): gap for _, e in entries if e.report for gap in report_gaps(e.report)}
+        self._outcome.gaps[name] = [gap for gap in gaps.values() if not gap.is_filled]
+        for stored_ns, entry in entries if name == PROMPT else ():
+            for event in entry.events:
+                self._outcome.record_result(event, stored_ns)
 
     def _continue_rewinds(self, dice: Random) -> None:
         """Let one consumer apply its command."""
@@ -374,24 +488,67 @@ class _Run:
         if isinstance(step, Rewind):
             self._rewinds.append(step)
         elif isinstance(step, Reading):
-            self._outcome.record(step, self._devices[step.device].publish(step))
-        elif step.what == "retire":
-            self._devices[step.who].retire()
-        else:
-            targets: Sequence[Device | Task] = self._workers.get(step.who) or [self._devices[step.who]]
-            if step.what == "kill":
-                targets[step.at_s % len(targets)].kill()
-            else:
-                for target in targets:
-                    target.is_online = step.what == "reconnect"
+            self._publish(step)
+        elif step.what == "refill":
+            self._refilled_ns = self._clock.wall_ns
+        elif tasks := self._workers.get(step.who):
+            if step.what in ("kill", "shed"):
+                getattr(tasks[step.at_s % len(tasks)], step.what)()
+            for task in tasks if step.what in ("disconnect", "reconnect") else ():
+                task.is_online = step.what == "reconnect"
+        elif step.who in self._devices:
+            self._inject(step.what, step.who)
 
-    def _pass_second(self, dice: Random) -> None:
-        for device in dice.sample(list(self._devices.values()), len(self._devices)):
-            if dice.random() < 0.2:
-                device.report_progress()
-            device.upload(dice)
+    def _publish(self, reading: Reading) -> None:
+        plan = self._plan
+        if reading.device in self._buffers and not self._loses_next:
+            self._buffers[reading.device].append(reading)
+            return
+        writer = self._devices[reading.device]
+        time_ns = writer.now_ns if reading.time_s is None else plan.time_ns(reading.time_s)
+        routes = input_route(plan, reading.side), input_route(plan, reading.side, reading.device)
+        entry = Entry(*routes, reading.device if plan.layout == "fleet" else None, writer.producer, [])
+        age = plan.ages[reading.device] if reading.side < 2 else "unbounded"
+        writer.publish(
+            entry, Row(None, reading.key, time_ns, float(reading.value)), age, is_lost=self._loses_next
+        )
+        self._loses_next = False
+        self._outcome.record(reading, time_ns)
+
+    def _inject(self, what: str, device: str) -> None:
+        writer = self._devices[device]
+        match what:
+            case "disconnect" if self._plan.layout == "source":
+                self._buffers[device] = []
+            case "disconnect" | "reconnect":
+                writer.is_online = what == "reconnect"
+                for reading in self._buffers.pop(device, ()):
+                    self._publish(reading)
+            case "kill":
+                writer.kill()
+            case "lose" | "reject":
+                self._loses_next = True
+            case "retire" | "replace":
+                writer.retire()
+            case "restore":
+                writer.lose_disk()
+                writer.state(Report().gap(Gap("lost", None, writer.now_ns)))
+            case "step clock":
+                writer.state(Report().gap(Gap("clock_step", writer.now_ns - STEP_S * SECOND, writer.now_ns)))
+                writer.skew_ns -= STEP_S * SECOND
+            case _:
+                pass
+
+    def _pass_second(self, dice: Random, *, is_quiet: bool) -> None:
+        """:param is_quiet: whether it stands for a long time, in which every task catches up"""
+        writers = list(dict.fromkeys(self._devices.values()))
+        for writer in (*dice.sample(writers, len(writers)), *self._handlers):
+            writer.upload(dice)
+        self._store.add(self._store.retirements if is_quiet else [])
         if self._plan.rewinds and dice.random() < 0.3:
             self._continue_rewinds(dice)
         for task in self._tasks:
-            if task.is_online and dice.random() < task.reads:
+            if task.is_online and (dice.random() < task.reads or is_quiet):
                 task.read(dice)
+                if is_quiet or task.name == PROMPT:
+                    task.commit()

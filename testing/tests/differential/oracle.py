@@ -66,6 +66,13 @@ AGGREGATES: Final[dict[str, Callable[[Sequence[float]], float]]] = {
 METERS: Final = ("increase", "time_weighted_mean")
 #: Stands for the right value in a result without a match.
 NO_MATCH: Final = 7
+#: The value for which the stage `check` raises an exception. The device has recorded it, so it counts here.
+INVALID: Final = 99
+
+
+def tariff(key: str | None) -> float:
+    """Return the row of a key in the table of `lookup`."""
+    return 9.0 if key and key.endswith("b") else 6.0
 
 
 def results(stages: Iterable[Stage], rows: Sequence[Row], right: Sequence[Row]) -> list[Row]:
@@ -83,7 +90,9 @@ def results(stages: Iterable[Stage], rows: Sequence[Row], right: Sequence[Row]) 
             rows = [row for row in rows if row.value % 3 != 1]
         elif stage.kind == "join":
             rows = list(_pairs(stage, rows, right))
-        else:
+        elif stage.kind == "lookup":
+            rows = [row._replace(value=row.value + tariff(row.key)) for row in rows]
+        elif stage.kind not in ("check", "handler"):
             rows = [result for of_key in _by_key(rows) for result in _KEYED[stage.kind](stage, of_key)]
     return list(rows)
 

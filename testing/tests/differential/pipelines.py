@@ -1,4 +1,4 @@
-"""Draws pipelines to which no exception of the rule applies."""
+"""Draws pipelines whose results do not depend on the order of the store."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ _SORTED: Final = ("sorted_scan", "sorted_tours")
 #: The stages that depend on the order of their input, and those that also need its times to be ascending.
 _BY_ORDER: Final = ("scan", "count_window", "distinct")
 _BY_TIME: Final = ("expiring_scan", "tours", "debounce", "throttle", "sample", "coalesce_latest")
-KINDS: Final = ("map", "filter", "key_by", "join", *_SORTING, *_SORTED, *_BY_ORDER, *_BY_TIME)
+KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *_BY_ORDER, *_BY_TIME)
+#: The stages that can fire early.
+TIMERS: Final = ("session", "buckets", "tours", "sorted_tours", "debounce", "sample", "coalesce_latest")
 #: The stages for which gateway files have a template.
 TEMPLATES: Final = ("key_by", *TIME_WINDOWS, "session", "count_window", "debounce", "throttle", "sample")
-_WEIGHTS: Final = {"key_by": 5, "tumbling": 4, "hopping": 2, "join": 2}
+_WEIGHTS: Final = {"key_by": 5, "tumbling": 4, "hopping": 2, "join": 2, "lookup": 2}
 _ZONES: Final = ("UTC", "Europe/Oslo", "Asia/Kathmandu")
 
 
@@ -50,7 +52,11 @@ class Stream:
             return False
         if kind in _BY_TIME:
             return self.has_order and not self.disorder_s and not self.has_wrong_date
-        return self.can_join if kind == "join" else self.has_order or kind not in (*_BY_ORDER, *_SORTED)
+        return (
+            self.can_join
+            if kind in ("join", "lookup")
+            else self.has_order or kind not in (*_BY_ORDER, *_SORTED)
+        )
 
     def after(self, stage: Stage) -> Stream:
         if stage.kind == "key_by":
@@ -87,7 +93,7 @@ def _draw_stage(dice: Random, kind: str, stream: Stream) -> Stage:
     if kind == "key_by":
         keys = ["all", *["key"] * stream.has_keys, *["device", "parity"] * stream.has_devices]
         return replace(stage, by=dice.choice(keys))
-    if kind not in ("map", "filter", "scan", "sorted_scan", "distinct", "calendar"):
+    if kind not in ("map", "filter", "scan", "sorted_scan", "distinct", "calendar", "lookup"):
         stage = replace(stage, span=dice.choice((2, 3, 5, 10)))
     if kind in (*TIME_WINDOWS, "session", "count_window"):
         stage = replace(stage, aggregate=dice.choice(("sum", *AGGREGATES)))

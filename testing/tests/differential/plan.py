@@ -1,7 +1,6 @@
 """`Plan`: the devices, the pipeline and the faults that a seed stands for.
 
-A plan avoids the exceptions of the rule. Every origin writes its shared keys at the start, none breaks its
-order by more than the pipeline allows, and none is away for eight days.
+A device publishes only its ordinary readings: nothing introduces its origins, or closes their windows.
 """
 
 from __future__ import annotations
@@ -9,10 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import cached_property
+from itertools import pairwise
 from random import Random
 from typing import Final, Literal, NamedTuple
 
-from testing.tests.differential.oracle import METERS, SECOND, Stage
+from testing.tests.differential.oracle import INVALID, METERS, SECOND, Stage, tariff
 from testing.tests.differential.pipelines import KINDS, TEMPLATES, Stream, delay_s, draw_stages
 
 HOUR_S: Final = 3600
@@ -21,6 +22,33 @@ DAY_S: Final = 24 * HOUR_S
 _PAUSES_S: Final = (0, 40, 400, HOUR_S, DAY_S, 7 * DAY_S)
 _CLOCK_ERROR_S_MAX: Final = HOUR_S
 _WRONG_DATE_S: Final = 400 * DAY_S
+#: For so long after each busy period, time passes second by second.
+WATCHED_S: Final = 30
+#: By so much a fault sets a clock back.
+STEP_S: Final = 100
+#: An origin without a maximum age holds its results back until it has been idle for eight days.
+_IDLE_S: Final = 9 * DAY_S
+#: An outage that is longer than that, and the `offline_max` that allows it.
+_LONG_OUTAGE_S: Final = 12 * DAY_S
+OFFLINE_MAX_S: Final = 14 * DAY_S
+#: The maximum age of a device that declares none.
+UNDECLARED: Final = "undeclared"
+#: The faults that may cause a gap, and the one that must not. `lose` and `reject` apply to the next reading.
+LOSSES: Final = (
+    "lose",
+    "dead letter",
+    "reject",
+    "omit row",
+    "shed",
+    "step clock",
+    "overstay",
+    "long outage",
+    "retire",
+    "replace",
+    "restore",
+)
+#: The device that they happen to.
+VICTIM: Final = "truck-2"
 
 #: The engine alone, or a simulated mesh: by itself, with a link to a second site, or with gateway files.
 Driver = Literal["engine", "mesh", "link", "gateway"]
@@ -34,18 +62,23 @@ class Reading(NamedTuple):
 
     at_s: int
     device: str
-    #: 0 for the input of the pipeline, and 1 for the second input of a join
+    #: 0 for the input of the pipeline, 1 for the second input of a join, and 2 for the table of a lookup
     side: int
     key: str | None
     value: float
-    #: None if the node stamps the event, and therefore reports its progress
+    #: None if the node stamps the event
     time_s: int | None
+
+    @property
+    def event_s(self) -> int:
+        return self.at_s if self.time_s is None else self.time_s
 
 
 class Fault(NamedTuple):
     at_s: int
-    what: Literal["disconnect", "reconnect", "kill", "retire"]
-    #: a device, `link`, or `worker-N` for what runs the consumer with this number
+    #: `disconnect`, `reconnect`, `kill`, `refill`, `image`, or one of `LOSSES`
+    what: str
+    #: a device, `broker`, `link`, or `worker-N` for what runs the consumer with this number
     who: str
 
 
@@ -55,6 +88,15 @@ class Consumer(NamedTuple):
     stages: tuple[Stage, ...]
     failover: bool = False
     partitions: int | None = None
+
+    @property
+    def further_sides(self) -> list[int]:
+        kinds = {stage.kind for stage in self.stages}
+        return [side for side, kind in ((1, "join"), (2, "lookup")) if kind in kinds]
+
+    @property
+    def is_handler(self) -> bool:
+        return [stage.kind for stage in self.stages] == ["handler"]
 
 
 class Rewind(NamedTuple):
@@ -75,14 +117,21 @@ class Plan:
     start_ns: int
     #: the clock of each device
     clocks: dict[str, str]
+    #: its maximum age in seconds, `UNDECLARED` or `unbounded`
+    ages: dict[str, int | str]
+    disorder_s: int
+    #: one of `LOSSES`, or nothing
+    loss: str
+    #: the seconds that pass one by one
+    watched: frozenset[int]
     consumers: tuple[Consumer, ...]
-    #: what the rule needs: the first readings of each origin, its last ones, and retirements
+    #: the steps of that loss, the table, and the ends of all outages
     frame: tuple[Reading | Fault, ...]
     #: the other readings and faults. The rule holds for any subset of them
     body: tuple[Reading | Fault, ...]
     #: all results before this time must be final in the end
     horizon_s: int
-    #: the time that every origin reaches, which is late enough for that
+    #: the end of the run, which is late enough for that
     close_s: int
     rewinds: tuple[Rewind, ...] = ()
 
@@ -91,10 +140,30 @@ class Plan:
         return tuple(stage for consumer in self.consumers for stage in consumer.stages)
 
     @property
-    def sides(self) -> range:
-        return range(2 if any(stage.kind == "join" for stage in self.stages) else 1)
+    def sides(self) -> list[int]:
+        return [0, *Consumer(self.stages).further_sides]
 
     @property
+    def slack_s(self) -> int:
+        """How long a connected device may take to store a reading, or to restart."""
+        return 0 if self.driver == "engine" else 10
+
+    @property
+    def lead_s(self) -> int:
+        """How far a watermark may be ahead of the time."""
+        return 61 if "ahead" in self.clocks.values() else 0
+
+    def age_s(self, device: str) -> int:
+        return age if isinstance(age := self.ages[device], int) else 0
+
+    def is_watched(self, since_s: float, until_s: float) -> bool:
+        return all(second in self.watched for second in range(int(since_s), int(until_s) + 2))
+
+    @property
+    def timed_sides(self) -> range:
+        return range(2 if any(stage.kind == "join" for stage in self.stages) else 1)
+
+    @cached_property
     def steps(self) -> list[Reading | Fault | Rewind]:
         steps: list[Reading | Fault | Rewind] = [*self.frame, *self.body, *self.rewinds]
         return sorted(steps, key=lambda step: step.at_s)
@@ -118,7 +187,10 @@ class Plan:
             for consumer in self.consumers
         )
         rewinds = "".join(f"; {rewind}" for rewind in self.rewinds)
-        return f"{self.driver}, {self.layout}, clocks {', '.join(self.clocks.values())}: {consumers}{rewinds}"
+        clocks = ", ".join(f"{clock} ({self.ages[device]})" for device, clock in self.clocks.items())
+        return (
+            f"{self.driver}, {self.layout}, {self.loss or 'no loss'}, clocks {clocks}: {consumers}{rewinds}"
+        )
 
 
 def draw_plan(seed: int, *, in_mesh: bool, with_rewinds: bool = False) -> Plan:
@@ -136,14 +208,35 @@ class _Draw:
         self.dice = dice = Random(f"{driver} {seed}")
         self.is_large = driver == "engine"
         layouts: list[Layout] = ["fleet", "fleet", "fleet", "own keys", "shared keys"]
-        self.layout: Layout = dice.choice([*layouts, "source"] if self.is_large else layouts)
+        self.layout: Layout = dice.choice([*layouts, "source"])
+        self.loss = self._draw_loss()
+        if self.loss == "reject":
+            self.layout = "source"
+        elif self.layout == "source" and self.loss not in ("", "dead letter", "shed"):
+            self.layout = "fleet"
         self.has_keys = self.layout != "fleet" or dice.random() < 0.7
         self.disorder_s = dice.choice((0, 0, 0, 3))
         clocks = ["right", "right", "behind", "ahead", "wrong date"]
         clocks += ["stamped"] * (0 if self.layout == "source" else 4)
         devices = range(1, dice.randint(2, 4 if self.is_large else 3) + 1)
         self.clocks = {f"truck-{number}": dice.choice(clocks) for number in devices}
+        is_long = self.loss in ("overstay", "long outage")
+        if self.loss:
+            is_stamped = self.loss == "step clock" or (self.layout != "source" and dice.random() < 0.5)
+            self.clocks[VICTIM] = "stamped" if is_stamped else "right"
+        self.undeclared = "unbounded" if with_rewinds else dice.choice((UNDECLARED, "unbounded"))
+        self.ages = {device: self._age(clock) for device, clock in self.clocks.items()}
         self.seconds = self._busy_seconds()
+        if is_long:
+            self.seconds = [*range(1, 25), *range(_LONG_OUTAGE_S, _LONG_OUTAGE_S + 25)]
+
+    def _draw_loss(self) -> str:
+        """Half of the seeds on the engine have a loss. Those in a mesh take them in turn."""
+        if self.driver == "engine":
+            return self.dice.choice(LOSSES) if self.dice.random() < 0.5 and not self.with_rewinds else ""
+        losses = [loss for loss in LOSSES if loss != "shed"]
+        has_loss = self.seed % 5 > 2 and not self.with_rewinds
+        return losses[(self.seed // 5 * 2 + self.seed % 5 - 3) % len(losses)] if has_loss else ""
 
     def _busy_seconds(self) -> list[int]:
         seconds: list[int] = []
@@ -166,24 +259,36 @@ class _Draw:
             has_wrong_date="wrong date" in self.clocks.values(),
             is_ahead="ahead" in self.clocks.values(),
         )
+        stream = stream.after(Stage("lookup")) if self.loss == "omit row" else stream
         stages = draw_stages(self.dice, stream, TEMPLATES if self.driver == "gateway" else KINDS)
         if self.driver == "gateway":
             # The oracle rounds a time-weighted mean with a function.
             stages = [replace(s, aggregate="increase") if s.aggregate in METERS else s for s in stages]
+        if first := {"dead letter": "check", "omit row": "lookup"}.get(self.loss):
+            stages.insert(0, Stage(first))
+        if self.loss in ("overstay", "long outage"):
+            stages = [replace(s, kind="map") if s.kind == "lookup" else s for s in stages]
         consumers = self._consumers(stages)
+        if self._has_handler(stages):
+            consumers = (Consumer((Stage("handler"),)), *consumers)
         workers = [f"worker-{number}" for number in range(len(consumers))]
         others = workers + ["link"] * (self.driver == "link")
         sides = range(2 if any(stage.kind == "join" for stage in stages) else 1)
         # Every clock is right again by then.
-        end_s = self.seconds[-1] + 1 + _CLOCK_ERROR_S_MAX * ("ahead" in self.clocks.values())
+        end_s = self.seconds[-1] + 2 + _CLOCK_ERROR_S_MAX * ("ahead" in self.clocks.values())
         delays_s = sum(map(delay_s, stages))
-        close_s = end_s + 2 * delays_s + 2
-        frame = [step for device in self.clocks for step in self._frame(device, sides, end_s, close_s)]
-        frame += [Fault(end_s, "reconnect", who) for who in others]
+        close_s = end_s + 2 * delays_s + WATCHED_S + STEP_S
+        has_table = any(stage.kind == "lookup" for stage in stages)
+        is_exact = all(isinstance(age, int) for age in self.ages.values()) and not consumers[0].is_handler
+        if not is_exact or len(sides) > 1 or (has_table and self.loss):
+            close_s += _IDLE_S * (1 + (self.loss == "long outage") + sum(s.kind == "lookup" for s in stages))
+        frame = [*self._loss(workers), *(Fault(end_s, "reconnect", who) for who in (*self.clocks, *others))]
+        frame += [row for device in self.clocks if has_table for row in self._table(device)]
         body: list[Reading | Fault] = [
             reading for device in self.clocks for reading in self._readings(device, sides)
         ]
-        body += self._faults(workers)
+        # A handler may repeat events when it is killed.
+        body += self._faults(workers[consumers[0].is_handler :])
         # A simulation begins with the year. The other date is shortly before daylight saving time begins.
         start = (
             datetime(2030, 3, 29, 22, 59, tzinfo=UTC)
@@ -196,6 +301,12 @@ class _Draw:
             layout=self.layout,
             start_ns=int(start.timestamp()) * SECOND,
             clocks=self.clocks,
+            ages=self.ages,
+            disorder_s=self.disorder_s,
+            loss=self.loss,
+            watched=frozenset(
+                second + more for second in self.seconds for more in (0, WATCHED_S // 2, WATCHED_S)
+            ),
             consumers=consumers,
             frame=tuple(frame),
             body=tuple(body),
@@ -205,6 +316,13 @@ class _Draw:
             if self.with_rewinds
             else (),
         )
+
+    def _has_handler(self, stages: list[Stage]) -> bool:
+        """A handler records its input anew, so it passes on neither gaps nor the order between routes."""
+        is_plain = self.layout == "fleet" and not (
+            self.loss or self.with_rewinds or self.driver in ("link", "gateway")
+        )
+        return is_plain and all(stage.kind != "join" for stage in stages) and self.dice.random() < 0.4
 
     def _rewinds(self, consumers: tuple[Consumer, ...], close_s: int, start_s: int) -> Iterator[Rewind]:
         dice = self.dice
@@ -245,32 +363,43 @@ class _Draw:
             return [f"{device}-a", f"{device}-b"]
         return ["a", "b"] if self.has_keys else [None]
 
-    def _frame(self, device: str, sides: range, end_s: int, close_s: int) -> Iterator[Reading | Fault]:
-        """Yield the steps that introduce the origins of a device, and that make their results final.
+    def _age(self, clock: str) -> int | str:
+        if clock == "stamped":
+            return 0
+        is_declared = clock == "right" and self.layout != "source" and self.dice.random() < 0.5
+        return self.disorder_s + 2 if is_declared else self.undeclared
 
-        The first value is 0, which passes every filter. A device that stamps its events just falls quiet.
-        """
-        is_stamped = self.clocks[device] == "stamped"
-        is_retired = self.layout != "source" and device == "truck-2" and self.dice.random() < 0.2
-        keys = self._keys(device)
-        for side in sides:
-            for key in keys if self.layout in ("shared keys", "source") or len(sides) > 1 else keys[:1]:
-                yield Reading(0, device, side, key, 0.0, None if is_stamped else 0)
-            # A device that will be retired holds its results back until then.
-            for key in [] if is_retired else keys if self.layout == "source" else keys[:1]:
-                yield Reading(end_s, device, side, key, 1.0, None if is_stamped else end_s)
-                if not is_stamped:
-                    yield Reading(close_s, device, side, key, 1.0, close_s)
-        yield Fault(end_s, "reconnect", device)
-        if is_retired:
-            yield Fault(end_s + 1, "retire", device)
+    def _table(self, device: str) -> Iterator[Reading]:
+        """Yield the rows of the table, which come at any time, and apply from the start."""
+        for key in self._keys(device):
+            if not (self.loss == "omit row" and device == VICTIM and key == self._keys(device)[0]):
+                yield Reading(self.dice.choice(self.seconds), device, 2, key, tariff(key), 0)
+
+    def _loss(self, workers: list[str]) -> Iterator[Reading | Fault]:
+        """Yield the steps of the one fault that may cause a gap."""
+        first_s, at_s = sorted(self.dice.sample(self.seconds, 2))
+        time_s = None if self.clocks[VICTIM] == "stamped" else at_s
+        reading = Reading(at_s, VICTIM, 0, self._keys(VICTIM)[0], 5, time_s)
+        if self.loss == "dead letter":
+            yield reading._replace(value=INVALID)
+        elif self.loss in ("overstay", "long outage"):
+            before_s, after_s = max(pairwise(self.seconds), key=lambda pair: pair[1] - pair[0])
+            yield Fault(before_s - 8, "disconnect", VICTIM)
+            yield from [Fault(before_s, "overstay", VICTIM)] if self.loss == "overstay" else []
+            yield Fault(after_s + 8, "reconnect", VICTIM)
+        elif self.loss == "retire":
+            yield Fault(self.seconds[-1] + 1, "retire", VICTIM)
+        elif self.loss:
+            yield from [Fault(first_s, "image", VICTIM)] if self.loss == "restore" else []
+            yield Fault(at_s, self.loss, self.dice.choice(workers) if self.loss == "shed" else VICTIM)
+            yield from [reading] if self.loss in ("lose", "reject") else []
 
     def _readings(self, device: str, sides: range) -> Iterator[Reading]:
         dice = self.dice
         clock = self.clocks[device]
         broken_s = dice.choice(self.seconds)
         error_s = dice.choice((20, 200, _CLOCK_ERROR_S_MAX))
-        rate = dice.choice((0.15, 0.4, 0.8))
+        rate = dice.choice((0.03, 0.15, 0.4, 0.8))
         for at_s in self.seconds:
             for side in sides:
                 is_wrong_date = clock == "wrong date" and at_s == broken_s
@@ -291,6 +420,10 @@ class _Draw:
         dice = self.dice
         offline = [device for device in self.clocks if dice.random() < 0.6]
         offline += [worker for worker in workers if dice.random() < 0.25]
+        if self.loss in ("overstay", "long outage"):
+            offline = []
+        if dice.random() < 0.3 and not (self.loss or self.with_rewinds):
+            yield Fault(dice.choice(self.seconds), "refill", "broker")
         for who in offline + ["link"] * (self.driver == "link"):
             begin_s, end_s = sorted(dice.sample(self.seconds, 2))
             yield Fault(begin_s, "disconnect", who)

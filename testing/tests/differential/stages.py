@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import meshfold as mf
 from meshfold.core import KeyState, Pipeline, event_time, if_else, increase, time_weighted_mean
-from testing.tests.differential.oracle import AGGREGATES, NO_MATCH, Stage, whole
+from testing.tests.differential.oracle import AGGREGATES, INVALID, NO_MATCH, Stage, whole
 from testing.tests.differential.pipelines import TIME_WINDOWS
-from testing.tests.differential.plan import Plan
+from testing.tests.differential.plan import UNDECLARED, Plan
 
-RETENTION: Final = "30d"
+RETENTION: Final = "90d"
 _NATIVE: Final[dict[str, Any]] = {
     "sum": mf.sum_(),
     "min": mf.min_(),
@@ -27,11 +27,15 @@ _NATIVE: Final[dict[str, Any]] = {
 def input_route(plan: Plan, side: int, device: str | None = None) -> mf.Route[float]:
     """Return an input of the pipeline, or the route on which a device writes it."""
     owner = (device or "{truck}") if plan.layout == "fleet" else "shared"
-    return mf.route(f"{owner}/meter/{('fuel', 'doors')[side]}", float, retention=RETENTION)
+    age = plan.ages[device] if device and side < 2 else "unbounded"
+    max_age = None if age in (0, UNDECLARED) else age
+    return mf.route(
+        f"{owner}/meter/{('fuel', 'doors', 'tariffs')[side]}", float, retention=RETENTION, max_age=max_age
+    )
 
 
 def output_route(name: str) -> mf.Route[float]:
-    return mf.route(f"shared/results/{name}", float, retention=RETENTION)
+    return mf.route(f"shared/results/{name}", float, retention=RETENTION, max_age="unbounded")
 
 
 def _with_choices(stages: Sequence[Stage]) -> Iterator[Stage]:
@@ -46,7 +50,9 @@ def _with_choices(stages: Sequence[Stage]) -> Iterator[Stage]:
         yield stage
 
 
-def build(pipe: Pipeline[Any, Any], stages: Sequence[Stage], right: mf.Route[float]) -> Pipeline[Any, Any]:
+def build(
+    pipe: Pipeline[Any, Any], stages: Sequence[Stage], right: mf.Route[float], table: mf.Route[float]
+) -> Pipeline[Any, Any]:
     for stage in _with_choices(stages):
         if stage.aggregate:
             reduce = AGGREGATES[stage.aggregate] if stage.in_python else _NATIVE[stage.aggregate]
@@ -62,9 +68,11 @@ def build(pipe: Pipeline[Any, Any], stages: Sequence[Stage], right: mf.Route[flo
         elif stage.kind == "join":
             combine = mf.value[0] + mf.value[1] * 100
             pipe = pipe.interval_join(right, f"{stage.span}s", combine, **_time_options(stage))
+        elif stage.kind == "lookup":
+            pipe = pipe.lookup_join(table, mf.value[0] + mf.value[1], missing="wait", wait="8d")
         elif stage.kind == "key_by":
             pipe = _regroup(pipe, stage.by)
-        else:
+        elif stage.kind != "handler":
             pipe = _other(pipe, stage)
     return pipe
 
@@ -100,6 +108,8 @@ def _other(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[Any, Any]:
     match stage.kind:
         case "final":
             pipe = pipe.results("final")
+        case "check":
+            pipe = pipe.map(_check)
         case "map":
             pipe = pipe.map(lambda value: value * 2) if stage.in_python else pipe.map(mf.value * 2)
         case "filter":
@@ -128,6 +138,12 @@ def _other(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[Any, Any]:
             fill = partial(_fill_bucket, stage.span_ns)
             pipe = pipe.process(fill, dict[int, float](), on_timer=_empty_bucket, **_time_options(stage))
     return pipe
+
+
+def _check(value: float) -> float:
+    if value == INVALID:
+        raise ValueError("the value is out of range")
+    return value
 
 
 def _combine(left: float, right: float | None) -> float:

@@ -25,13 +25,33 @@ impl Watermarks {
     /// Return the taints of a result of a key that depends on its items from `first` to `last`.
     #[inline]
     pub(in crate::operator) fn gap_taints(&self, key: &Key, first: i64, last: i64) -> u64 {
-        if self.gaps.is_empty() || !self.has_gap(key, first, last) {
+        if self.gaps.is_empty() || !self.has_gap(key, |gap| gap.overlaps(first, last)) {
             return 0;
         }
         STATE_PARTIAL
     }
 
-    fn has_gap(&self, key: &Key, first: i64, last: i64) -> bool {
+    /// Record that a key is due, if that is only because the stage does not wait for one of its writers.
+    pub(super) fn record_given_up(&mut self, key: &Key, due: i64) {
+        let may_return = |gap: &Gap| gap.is_open() || gap.cause == Cause::Retired;
+        if self.has_gap(key, |gap| may_return(gap) && gap.overlaps(due, due))
+            && let Some(entry) = self.keys.get_mut(key)
+        {
+            (entry.state.given_up, self.state.has_given_up) = (Some(due), true);
+        }
+    }
+
+    /// Whether a session, a timer or a state of a key has ended without waiting for an item with this time.
+    #[inline]
+    pub(in crate::operator) fn has_given_up(&self, key: &Key, time: i64) -> bool {
+        self.state.has_given_up
+            && self
+                .keys
+                .get(key)
+                .is_some_and(|it| Some(time) <= it.state.given_up)
+    }
+
+    fn has_gap(&self, key: &Key, which: impl Fn(&Gap) -> bool) -> bool {
         let known = self.keys.get(key).map(|entry| &entry.state);
         let mut writers: Vec<_> = (known.iter().flat_map(|it| &it.sources))
             .map(WriterId::hash)
@@ -48,7 +68,7 @@ impl Watermarks {
         let applies = |gap: &Gap| {
             !(has_one_writer && gap.cause == Cause::Behind && gap.scope == Scope::Writer)
         };
-        (self.gaps.find(source)).any(|(_, gap)| gap.overlaps(first, last) && applies(gap))
+        (self.gaps.find(source)).any(|(_, gap)| which(gap) && applies(gap))
     }
 
     /// Record that this stage has lost items of a key, or has stopped waiting for them.

@@ -12,7 +12,7 @@ use crate::operator::keyed::Key;
 use crate::operator::{Item, Out};
 use crate::origin::{BOUNDED, Origin, WriterId};
 use crate::progress::{MaxAge, SKEW_MAX};
-use crate::registry::STATE_EARLY;
+use crate::registry::{STATE_EARLY, STATE_PARTIAL};
 
 /// The last event of a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl Publication {
 }
 
 impl Watermarks {
-    /// Record when an item was published, after `arrive`. It is tainted if it shows that a timer has fired too early.
+    /// Record when an item was published, after `arrive`. It is tainted if a timer has not waited for it.
     #[inline]
     pub(in crate::operator) fn record_publication(
         &mut self,
@@ -42,6 +42,9 @@ impl Watermarks {
         time: i64,
         out: &Out,
     ) {
+        if self.has_given_up(&item.key, time) {
+            item.mark(STATE_PARTIAL);
+        }
         let published = match item.origin.published {
             _ if item.origin.id.is_local() => 0,
             0 if self.clock.has_own_time() => item.time,

@@ -9,7 +9,7 @@ use super::early::Publication;
 use super::{NOTHING, PORTS, UNKNOWN, Watermarks};
 use crate::operator::Out;
 use crate::operator::keyed::Key;
-use crate::origin::{ORDERED, Origin, SHARED, STORE, SUCCESSOR, WRITERS_MAX, WriterId};
+use crate::origin::{BOUNDED, ORDERED, Origin, SHARED, STORE, SUCCESSOR, WRITERS_MAX, WriterId};
 
 /// Stands for the origin that a key waits for when it is due.
 pub(super) const READY: u64 = u64::MAX;
@@ -25,6 +25,8 @@ pub(super) struct KeyTime {
     pub(super) sources: Vec<WriterId>,
     /// Its last item, if its timers can fire early.
     pub(super) last: Option<Box<Publication>>,
+    /// The last watermark at which it was due although a writer had an open gap.
+    pub(super) given_up: Option<i64>,
     /// See `Arrival::floor`.
     pub(super) floor: i64,
     /// The watermark at which something is due, and the origin that it waits for.
@@ -40,6 +42,7 @@ impl Default for KeyTime {
             writers: Vec::new(),
             sources: Vec::new(),
             last: None,
+            given_up: None,
             floor: UNKNOWN,
             due: None,
             output: None,
@@ -203,7 +206,7 @@ impl Watermarks {
             }
             None => *number >= PORTS,
         };
-        origin.has(ORDERED)
+        origin.has(ORDERED | BOUNDED)
             && !origin.has(SHARED)
             && (self.keys.get(key)).is_some_and(|entry| entry.state.writers.iter().all(is_named))
     }
@@ -316,6 +319,9 @@ impl Watermarks {
         self.has_ready = first.is_some();
         let (_, due, key) = self.waiting.take(&first?)?;
         self.keys.get_mut(&key)?.state.due = None;
+        if !self.gaps.is_empty() {
+            self.record_given_up(&key, due);
+        }
         Some((key, due))
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Arrival, Beat, NOTHING, PORTS, UNKNOWN, Watermarks};
+use super::{Arrival, Beat, NOTHING, PORTS, UNKNOWN, WAIT_MAX, Watermarks};
 use crate::event::Tag;
 use crate::operator::keyed::Key;
 use crate::operator::{Item, Out};
@@ -15,6 +15,8 @@ use crate::progress::{MERGED_ROOT, News, Progress};
 
 /// The name of the merged origin before a stage has changed it.
 const MERGED: u64 = u64::MAX - 1;
+/// The name of an origin that never begins. Its end tells stages without origins that the time of storage has advanced.
+pub(super) const TICK: u64 = u64::MAX - 5;
 /// `State::merged_told` while the merged origin has ended.
 const MERGED_ENDED: i64 = UNKNOWN + 1;
 
@@ -209,12 +211,13 @@ impl Watermarks {
         self.state.merged_told.filter(|told| *told != MERGED_ENDED)
     }
 
-    /// Whether it has had origins, none of them counts any more, and no result is due.
+    /// Whether it has had origins, none of them counts any more, and no result is due soon, as that of a wrong date is not.
     #[inline]
     fn is_exhausted(&self) -> bool {
-        self.waiting.is_empty()
-            && self.slowest.iter().all(BTreeSet::is_empty)
+        self.slowest.iter().all(BTreeSet::is_empty)
             && self.state.inputs[0].has_begun
+            && self.holds.is_empty()
+            && self.overdue(self.now.saturating_add(WAIT_MAX)).is_none()
     }
 
     /// Say that an origin writes a key.
@@ -267,6 +270,9 @@ impl Watermarks {
         }
         while let Some((_, id)) = self.ended.pop_first() {
             self.tell(id, News::Ended, out);
+        }
+        if std::mem::take(&mut self.has_tick) && self.slowest.iter().all(BTreeSet::is_empty) {
+            self.tell(OriginId::local(TICK), News::Ended, out);
         }
         if let Some((writer, time, max_age)) = self.clock_report.take() {
             self.tell(writer.origin(0), News::Clock { time, max_age }, out);

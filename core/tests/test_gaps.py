@@ -1,0 +1,337 @@
+"""What writers state about their origins: clocks, backlogs and gaps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from meshfold.core import KeyState
+from meshfold_native import (
+    Gap,
+    Report,
+    accept_gaps,
+    batch_events,
+    push_events,
+    push_progress,
+    set_batch_origins,
+    set_storage_time,
+    shed_state,
+    take_gaps,
+    waiting_origins,
+)
+
+S = 10**9
+DAY = 86_400
+START = 20_000 * DAY * S
+UNBOUNDED = 2**63 - 1
+IN, TABLE, OUT = (mf.route(f"gaps/test/{name}", int) for name in ("in", "table", "out"))
+Build = Callable[[mf.Pipeline[int, Any]], mf.Pipeline[Any, Any]]
+
+
+class Consumer:
+    """A graph with durable inputs that restarts from a checkpoint after each. Times are in seconds."""
+
+    def __init__(self, build: Build) -> None:
+        #: the key, the value and the taints for state
+        self.results: list[tuple[Any, ...]] = []
+        self.causes: list[str] = []
+        self._build = build
+        self._writers: dict[str, mf.Graph] = {}
+        self._open()
+
+    def _open(self) -> None:
+        self.graph = mf.Graph(name="reader", clock=mf.ManualClock(START))
+        self.graph.observe(OUT, self._record)
+        self.operator = self._build(self.graph.pipe(IN)).into(OUT)
+
+    def _record(self, event: mf.Event[int]) -> None:
+        marks = (taint.removeprefix("STATE_").lower() for taint in event.taints if taint.startswith("STATE_"))
+        self.results.append((event.key, event.value, *marks))
+
+    def _restart(self) -> None:
+        self.causes += [gap.cause for *_, gap in take_gaps(self.graph) if not gap.is_filled]
+        state = self.operator.checkpoint()
+        self._open()
+        self.operator.restore(state)
+
+    def _writer(self, name: str) -> mf.Graph:
+        return self._writers.setdefault(name, mf.Graph(name=name))
+
+    def publish(
+        self,
+        writer: str,
+        at: int,
+        value: int = 1,
+        *,
+        key: str | None = None,
+        time: int | None = None,
+        r: mf.Route[int] = IN,
+        bounded: bool = False,
+    ) -> None:
+        graph = self._writer(writer)
+        with graph.links.tap(r) as tap:
+            graph.publish(r, value, key=key or writer, time=START + (at if time is None else time) * S)
+            batch = tap.drain()
+        assert batch is not None
+        meta = (
+            batch.meta
+            if time is None
+            else set_batch_origins(batch.meta, "key", published_ns=START + at * S, bounded=bounded)
+        )
+        set_storage_time(self.graph, START + at * S)
+        push_events(
+            self.graph, r, batch_events(r, meta, batch.payload, batch.producer, batch.incarnation, (), None)
+        )
+        self._restart()
+
+    def report(self, writer: str, at: int, report: Report, r: mf.Route[int] = IN) -> None:
+        set_storage_time(self.graph, START + at * S)
+        push_progress(self.graph, r, report.encode(), self._writer(writer).producer, r.addr.tag)
+        self._restart()
+
+    def clock(self, writer: str, at: int, max_age: int | None = 0) -> None:
+        self.report(writer, at, Report().clock(START + at * S, max_age))
+
+    @property
+    def state_bytes(self) -> int:
+        return sum(map(len, self.operator.checkpoint()))
+
+
+def sums(pipe: mf.Pipeline[Any, Any], width: str = "10s") -> mf.Pipeline[Any, Any]:
+    return pipe.window(width=width, aggregate=mf.sum_()).map(int)
+
+
+def totals(pipe: mf.Pipeline[int, Any], width: str = "1d") -> mf.Pipeline[Any, Any]:
+    return sums(pipe.key_by(lambda _: "all"), width)
+
+
+def lost(since: int, until: int, **options: Any) -> Report:
+    return Report().gap(Gap("lost", START + since * S, START + until * S, **options))
+
+
+def set_timer(state: KeyState[int], value: int) -> None:
+    state.value = value
+    state.set_timer(state.time + 10 * S)
+
+
+def ring(state: KeyState[int]) -> Iterator[int]:
+    yield state.value
+    state.clear()
+
+
+TIMERS: dict[str, Build] = {
+    "debounce": lambda pipe: pipe.debounce("10s"),
+    "session": lambda pipe: pipe.window(gap="10s", aggregate=max),
+    "process": lambda pipe: pipe.process(set_timer, 0, on_timer=ring),
+    "sorted process": lambda pipe: pipe.process(set_timer, 0, on_timer=ring, out_of_orderness="1s"),
+}
+
+
+@pytest.mark.parametrize("stage", TIMERS)
+def test_a_timer_fires_early_after_the_publication_and_makes_nothing_late(stage: str) -> None:
+    consumer = Consumer(TIMERS[stage])
+    consumer.publish("a", 1000, 1, time=0)
+    consumer.clock("a", 1009, None)
+    consumer.clock("other", 1012, None)
+    assert consumer.results == []
+    consumer.clock("a", 1012, None)
+    assert consumer.results == [("a", 1, "early")]
+    consumer.publish("a", 2000, 2, time=5)
+    consumer.publish("a", 2000, 3, time=50)
+    consumer.publish("a", 2000, 4, time=100)
+    assert consumer.results[1:] == [("a", 2, "early"), ("a", 3)]
+    assert consumer.causes == []
+
+
+@pytest.mark.parametrize("stage", TIMERS)
+def test_a_declared_age_makes_a_timer_exact_and_an_unbounded_one_lets_it_wait(stage: str) -> None:
+    consumer = Consumer(TIMERS[stage])
+    consumer.publish("declared", 20, time=0, bounded=True)
+    consumer.publish("unbounded", 20, time=0)
+    consumer.clock("declared", 39, 30 * S)
+    assert consumer.results == []
+    consumer.clock("declared", 42, 30 * S)
+    consumer.clock("unbounded", DAY, UNBOUNDED)
+    assert consumer.results == [("declared", 1)]
+
+
+def test_keys_that_come_and_go_cost_nothing_with_a_declared_age() -> None:
+    consumer = Consumer(lambda pipe: totals(pipe, "10s"))
+    sizes = []
+    for at in range(200):
+        consumer.publish("shop", at, key=f"order-{at}", time=at - at % 3, bounded=True)
+        consumer.clock("shop", at, 3 * S)
+        sizes.append(consumer.state_bytes)
+    assert max(sizes[100:]) < 1.1 * max(sizes[:30])
+    assert (len(consumer.results), consumer.causes) == (19, [])
+
+
+def test_an_idle_key_is_named_with_its_age_and_ends_without_a_gap() -> None:
+    consumer = Consumer(totals)
+    consumer.publish("a", 7, key="idle", time=0)
+    for day in range(1, 10):
+        consumer.publish("a", day * DAY, key="busy", time=day * DAY)
+        consumer.clock("a", day * DAY, None)
+        if day == 2:
+            ((*_, age),) = waiting_origins(consumer.graph, START + day * DAY * S)
+            assert (age, consumer.results) == (7 * S, [])
+    assert (consumer.results, consumer.causes) == ([("all", 1)] * 9, [])
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [
+        pytest.param(Report(), [("all", 2, "partial"), ("all", 1, "partial")], id="given up"),
+        pytest.param(Report().waits(30 * DAY * S), [], id="within offline_max"),
+        pytest.param(Report().stopped(), [("all", 2), ("all", 1)], id="stopped"),
+        pytest.param(Report().stored(START + 20 * DAY * S), [], id="ahead in the store"),
+        pytest.param(Report().retired(START + 60 * S), [("all", 2, "partial"), ("all", 1)], id="retired"),
+        pytest.param(
+            Report().stopped().retired(START + 60 * S), [("all", 2), ("all", 1)], id="stopped and retired"
+        ),
+        pytest.param(
+            Report().retired(START + 60 * S).replayed(START), [("all", 2), ("all", 1)], id="replayed"
+        ),
+    ],
+)
+def test_the_silence_of_a_writer(statement: Report, expected: list[object]) -> None:
+    consumer = Consumer(totals)
+    consumer.publish("running", 0)
+    consumer.publish("silent", 0)
+    consumer.report("silent", 60, statement)
+    for day in range(1, 12):
+        consumer.publish("running", day * DAY)
+    assert consumer.results[:2] == expected
+
+
+def test_a_writer_that_returns_fills_its_gap_in_the_windows_that_are_still_open() -> None:
+    consumer = Consumer(lambda pipe: totals(pipe, "20d"))
+    consumer.publish("away", 0)
+    for day in range(15):
+        consumer.clock("running", day * DAY)
+    consumer.report("away", 15 * DAY, Report().backlog(START + 15 * DAY * S))
+    consumer.clock("running", 21 * DAY)
+    consumer.publish("away", 21 * DAY, time=DAY, bounded=True)
+    consumer.clock("away", 21 * DAY)
+    assert (consumer.results, consumer.causes) == ([("all", 2)], ["offline"])
+
+
+def test_a_roll_up_is_tainted_where_a_whole_window_is_missing() -> None:
+    consumer = Consumer(lambda pipe: sums(sums(pipe), "1m"))
+    consumer.report("a", 0, lost(21, 22))
+    for at in (0, 40, 60, 120):
+        consumer.publish("a", at)
+        consumer.publish("b", at)
+    assert consumer.results == [("a", 2, "partial"), ("b", 2), ("a", 1), ("b", 1)]
+
+
+def test_a_filter_does_not_lose_the_taint_of_a_result_that_it_drops() -> None:
+    consumer = Consumer(lambda pipe: sums(pipe.window(2, aggregate=mf.sum_()).filter(mf.value > 2)))
+    consumer.report("a", 0, lost(1, 2))
+    for at, value in ((10, 1), (11, 1), (12, 5), (20, 5), (30, 5)):
+        consumer.publish("a", at, value)
+    assert consumer.results == [("a", 6, "partial"), ("a", 10)]
+
+
+def test_merged_gaps_stay_bounded_and_cover_all_of_their_parts() -> None:
+    consumer = Consumer(sums)
+    windows = Random(1).sample(range(600), 300)
+    for number in windows:
+        consumer.report("a", 0, lost(10 * number, 10 * number, scope="key", key="a"))
+    assert consumer.state_bytes < 4000
+    for number in range(603):
+        consumer.publish("a", 10 * number)
+    assert {consumer.results[number] for number in windows} == {("a", 1, "partial")}
+    assert consumer.results[600:] == [("a", 1)] * 2
+
+
+def test_an_accepted_gap_taints_the_state_of_no_new_key() -> None:
+    consumer = Consumer(lambda pipe: pipe.scan(mf.count()))
+    consumer.report("a", 0, lost(0, 1))
+    consumer.publish("a", 2, key="old")
+    accept_gaps(consumer.graph, START + 2 * S)
+    for key in ("old", "new"):
+        consumer.publish("a", 3, key=key)
+    assert consumer.results == [("old", 1, "partial"), ("old", 2, "partial"), ("new", 1)]
+
+
+@pytest.mark.parametrize("in_one_call", [False, True])
+@pytest.mark.parametrize("step", [lambda value: 6 // value, 6 // mf.value], ids=["function", "expression"])
+def test_a_failure_in_a_local_graph_taints_its_window(step: Any, in_one_call: bool) -> None:
+    consumer = Consumer(lambda pipe: sums(pipe.map(step)))
+    values, times = [1, 1, 0, 1], [0, 10 * S, 11 * S, 20 * S]
+    for part in [slice(None)] if in_one_call else [slice(at, at + 1) for at in range(4)]:
+        consumer.graph.publish_many(IN, values[part], times=times[part])
+    consumer.graph.finish()
+    assert consumer.results == [(None, 6), (None, 6, "partial"), (None, 6)]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, ("b", 1, "partial")),
+        ({"missing": "drop"}, ("b", 1)),
+        ({"missing": "wait", "wait": "1m"}, ("b", 2)),
+        ({"missing": "wait", "wait": "1m", "expire": "1h"}, ("b", 2)),
+        ({"missing": "wait", "wait": "1s"}, ("b", 1, "partial")),
+    ],
+    ids=str,
+)
+def test_a_lookup_without_a_row_affects_only_its_own_key(options: dict[str, Any], expected: object) -> None:
+    consumer = Consumer(lambda pipe: sums(pipe.lookup_join(TABLE, mf.value[0], **options)))
+    consumer.publish("office", 0, key="a", r=TABLE)
+    consumer.publish("shop", 1, key="b")
+    consumer.publish("shop", 3, key="a")
+    consumer.publish("office", 4, key="b", r=TABLE)
+    consumer.publish("shop", 5, key="b")
+    consumer.clock("shop", 11)
+    assert consumer.results == [("a", 1), expected]
+
+
+def test_waiting_events_hold_back_only_their_origin_and_are_shed_with_a_gap() -> None:
+    consumer = Consumer(lambda pipe: sums(pipe.lookup_join(TABLE, mf.value[0], missing="wait", wait="1h")))
+    consumer.publish("office", 0, key="honest", r=TABLE)
+    for writer in ("honest", *["unknown"] * 16):
+        consumer.publish(writer, 1)
+    for writer in ("honest", "unknown"):
+        consumer.clock(writer, 20)
+    assert consumer.results == [("honest", 1)]
+    assert shed_state(consumer.graph)
+    consumer.publish("office", 30, key="unknown", r=TABLE)
+    assert (consumer.results[1:], set(consumer.causes)) == ([("unknown", 14, "partial")], {"state_limit"})
+
+
+def test_a_gap_in_a_table_taints_lookups_until_the_next_version() -> None:
+    consumer = Consumer(lambda pipe: pipe.lookup_join(TABLE, mf.value[1]))
+    consumer.publish("office", 0, 5, key="a", r=TABLE)
+    consumer.report("office", 3, lost(2, 2), TABLE)
+    consumer.publish("office", 6, 7, key="a", r=TABLE)
+    for time in (1, 4, 8):
+        consumer.publish("a", 9, time=time)
+    assert consumer.results == [("a", 5), ("a", 5, "partial"), ("a", 7)]
+
+
+@pytest.mark.parametrize(("time", "value", "causes"), [(0, 2, ["late_version"]), (0, 20, []), (6, 2, [])])
+def test_a_version_that_would_have_changed_a_result_is_reported(
+    time: int, value: int, causes: list[str]
+) -> None:
+    consumer = Consumer(lambda pipe: pipe.lookup_join(TABLE, mf.value[1]))
+    consumer.publish("office", 0, 20, key="a", r=TABLE)
+    consumer.publish("a", 5)
+    consumer.publish("office", 9, value, key="a", time=time, r=TABLE)
+    assert consumer.causes == causes
+
+
+@pytest.mark.parametrize("in_one_call", [False, True])
+def test_each_device_with_its_own_times_is_an_origin_in_a_local_graph(in_one_call: bool) -> None:
+    consumer = Consumer(sums)
+    for device in "ab":
+        if in_one_call:
+            consumer.graph.publish_many(IN, [1, 1], times=[0, 60 * S], device=device)
+        for time in () if in_one_call else (0, 60 * S):
+            consumer.graph.publish(IN, 1, time=time, device=device)
+    assert consumer.results == [(None, 1)] * 2

@@ -1,0 +1,170 @@
+"""Derives from a plan alone which results may be tainted, incomplete or early, and when they are due.
+
+All times are seconds since the start of the plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from math import inf
+from typing import Final, NamedTuple
+
+from testing.tests.differential.oracle import INVALID, METERS, Stage
+from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS, delay_s
+from testing.tests.differential.plan import STEP_S, UNDECLARED, Fault, Plan, Reading
+
+#: The stages whose results depend only on the rows that are at most `delay_s` away.
+_BOUNDED: Final = ("map", "filter", "key_by", "check", "handler", "join", "lookup", "sample", *TIME_WINDOWS)
+#: What the bound for timers allows besides twice their delay and the maximum age.
+_MARGIN_S: Final = 7
+
+
+class Span(NamedTuple):
+    """Rows of one device, or of all, between two times."""
+
+    device: str | None
+    since_s: float
+    until_s: float
+
+    def has(self, device: str | None, time_s: float) -> bool:
+        return self.device in (None, device) and self.since_s <= time_s <= self.until_s
+
+
+def is_shared(plan: Plan, stages: Sequence[Stage]) -> bool:
+    """Return whether any device may contribute to a result."""
+    return plan.layout == "shared keys" or any(stage.by in ("all", "key") for stage in stages)
+
+
+def affected(plan: Plan, stages: Sequence[Stage], spans: Iterable[Span]) -> list[Span]:
+    """Return the results that can depend on some readings."""
+    reach_s = sum(map(delay_s, stages)) + 1
+    is_bounded = all(stage.kind in _BOUNDED and stage.aggregate not in METERS for stage in stages)
+    return [
+        Span(
+            None if is_shared(plan, stages) else device,
+            since_s - reach_s,
+            until_s + reach_s if is_bounded else inf,
+        )
+        for device, since_s, until_s in spans
+    ]
+
+
+def _readings(plan: Plan, device: str) -> list[Reading]:
+    return [
+        step for step in plan.steps if isinstance(step, Reading) and step.device == device and step.side < 2
+    ]
+
+
+def _outage(plan: Plan, who: str) -> tuple[float, float]:
+    faults = [step for step in plan.steps if isinstance(step, Fault) and step.who == who]
+    begin_s = next((fault.at_s for fault in faults if fault.what == "disconnect"), inf)
+    ends = (fault.at_s for fault in faults if fault.what == "reconnect" and fault.at_s > begin_s)
+    return begin_s, next(ends, inf)
+
+
+def _proven_s(plan: Plan, device: str, at_s: float) -> float:
+    """Return up to which time all origins of a device were certainly stored at a moment."""
+    begin_s, end_s = _outage(plan, device)
+    at_s = begin_s if begin_s <= at_s <= end_s + plan.slack_s else at_s
+    last = {
+        (own.side, own.key if plan.layout == "source" else None): own.event_s
+        for own in _readings(plan, device)
+        if own.event_s <= own.at_s < at_s - plan.slack_s
+    }
+    count = len(plan.timed_sides) * (2 if plan.layout == "source" else 1)
+    return min(last.values()) - plan.age_s(device) if len(last) == count else -inf
+
+
+def gaps(plan: Plan) -> Iterator[Span]:
+    """Yield the readings whose completeness the injected faults put in doubt."""
+    for step in plan.steps:
+        if isinstance(step, Reading) and step.value == INVALID:
+            yield Span(step.device, step.event_s, step.event_s)
+        if not isinstance(step, Fault):
+            continue
+        if step.what == "shed":
+            yield Span(None, -inf, inf)
+        elif step.what == "omit row":
+            yield Span(step.who, -inf, inf)
+        elif step.what == "reject":
+            yield Span(
+                None, min(_proven_s(plan, name, step.at_s) for name in plan.clocks), step.at_s + plan.slack_s
+            )
+        elif step.what == "step clock":
+            yield Span(step.who, _proven_s(plan, step.who, step.at_s) - STEP_S, inf)
+        elif step.what == "overstay":
+            yield Span(
+                step.who, _proven_s(plan, step.who, step.at_s), _outage(plan, step.who)[1] + plan.slack_s
+            )
+        elif step.what in ("lose", "retire", "replace", "restore"):
+            images = (own.at_s for own in plan.frame if isinstance(own, Fault) and own.what == "image")
+            since_s = _proven_s(plan, step.who, next(images, step.at_s))
+            yield Span(None if plan.layout == "source" else step.who, since_s, step.at_s + plan.slack_s)
+
+
+def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
+    """Yield the readings that may come after their results, because no reader could know of their origin."""
+    has_join = any(stage.kind == "join" for stage in stages)
+    for device in plan.clocks if is_shared(plan, stages) or has_join else ():
+        begin_s, end_s = _outage(plan, device)
+        known_s: dict[tuple[int, str | None], float] = {}
+        for own in _readings(plan, device):
+            origin = own.side, own.key if plan.layout != "fleet" else None
+            stored_s = end_s if begin_s - plan.slack_s <= own.at_s < end_s else own.at_s
+            if not is_shared(plan, stages) and plan.layout == "fleet":
+                # The device announces its backlog on both routes before it sends any.
+                stored_s = own.at_s
+            if own.event_s < known_s.setdefault(origin, stored_s + plan.slack_s + plan.lead_s):
+                yield Span(device, own.event_s, own.event_s)
+
+
+def never_announced(plan: Plan) -> Iterator[Span]:
+    """Yield the readings that were lost before their origin had stored anything."""
+    if plan.loss in ("retire", "replace", "restore"):
+        yield from (gap for gap in gaps(plan) if gap.since_s == -inf)
+
+
+def may_be_early(plan: Plan, stages: Sequence[Stage], device: str | None) -> bool:
+    """Return whether a timer may fire by the clock of a writer."""
+    ages = plan.ages.values() if is_shared(plan, stages) else [plan.ages[device or ""]]
+    return UNDECLARED in ages and any(stage.kind in TIMERS for stage in stages)
+
+
+def may_be_too_early(plan: Plan, stages: Sequence[Stage], device: str | None) -> bool:
+    """Return whether such a timer may fire before an event that it should have waited for."""
+    timed = [stage for stage in stages if stage.kind not in ("map", "filter", "key_by", "check")]
+    is_direct = not any(stage.kind in TIMERS for stage in timed[1:]) and not is_shared(plan, stages)
+    is_prompt = plan.clocks.get(device or "") == "right" and not plan.disorder_s and plan.layout != "source"
+    return may_be_early(plan, stages, device) and not (is_direct and is_prompt and plan.driver == "engine")
+
+
+def due_s(plan: Plan, device: str | None, time_s: float) -> float:
+    """Return when a result of all stages must have appeared. Infinity if nothing promises that."""
+    stages = plan.stages
+    kinds = {stage.kind for stage in stages}
+    if is_shared(plan, stages) or kinds & {"join", "lookup"} or plan.loss or device is None:
+        return inf
+    waiting = [stage for stage in stages if stage.kind in (*TIMERS, *TIME_WINDOWS, "sorted_scan")]
+    is_early = plan.ages[device] == UNDECLARED and [stage.kind in TIMERS for stage in waiting] == [True]
+    if plan.clocks[device] not in ("stamped", "right") or (
+        waiting and not (is_early or isinstance(plan.ages[device], int))
+    ):
+        return inf
+    # The times of other results already include their delay.
+    paced = ("debounce", "sample", "coalesce_latest")
+    passed_s = time_s + plan.age_s(device) + 2 * plan.disorder_s
+    passed_s += sum(
+        stage.out_of_orderness_s + stage.grace_s + stage.span * (stage.kind in paced) for stage in stages
+    )
+    last_s = max((own.at_s for own in _readings(plan, device) if own.at_s <= time_s), default=0)
+    at_s = 2 * passed_s - last_s + _MARGIN_S
+    begin_s, end_s = _outage(plan, device)
+    faults = (
+        step for step in plan.steps if isinstance(step, Fault) and step.who in (device, "broker", "link")
+    )
+    is_disturbed = any(last_s - _MARGIN_S <= fault.at_s <= at_s for fault in faults)
+    return (
+        inf
+        if is_disturbed or (begin_s <= at_s and last_s <= end_s) or not plan.is_watched(last_s, at_s)
+        else at_s
+    )
