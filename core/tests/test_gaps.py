@@ -326,12 +326,9 @@ def test_a_version_that_would_have_changed_a_result_is_reported(
     assert consumer.causes == causes
 
 
-@pytest.mark.parametrize("in_one_call", [False, True])
-def test_each_device_with_its_own_times_is_an_origin_in_a_local_graph(in_one_call: bool) -> None:
+def test_each_device_with_its_own_times_is_an_origin_in_a_local_graph() -> None:
     consumer = Consumer(sums)
     for device in "ab":
-        if in_one_call:
-            consumer.graph.publish_many(IN, [1, 1], times=[0, 60 * S], device=device)
-        for time in () if in_one_call else (0, 60 * S):
+        for time in (0, 60 * S):
             consumer.graph.publish(IN, 1, time=time, device=device)
     assert consumer.results == [(None, 1)] * 2

@@ -260,6 +260,14 @@ pub(crate) fn take_gaps(graph: &GraphBase) -> Vec<(Tag, Tag, Gap)> {
     rows.collect()
 }
 
+/// Give the lookups in a route stored versions of their table, ahead of a replay. Returns whether there are any lookups.
+#[pyfunction]
+pub(crate) fn preload_table(graph: &GraphBase, r: &Bound<'_, RouteBase>, events: Vec<PyRef<'_, Event>>) -> PyResult<bool> {
+    let route = graph.index(r.py(), r)?;
+    let events: Vec<_> = events.iter().map(|event| &event.inner).collect();
+    Ok(graph.state().engine.preload_table(route, &events))
+}
+
 /// Let the gaps that end up to a time taint no further state.
 #[pyfunction]
 pub(crate) fn accept_gaps(graph: &GraphBase, until_ns: i64) {

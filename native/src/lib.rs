@@ -101,7 +101,7 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::event_time::{
-        accept_gaps, end_input, end_report, events_report, install_announcer, keep_origins,
+        accept_gaps, preload_table, end_input, end_report, events_report, install_announcer, keep_origins,
         limit_report, limit_watermarks, oldest_origin_ns, producer_faults, progress_interval,
         push_progress, release_watermarks, set_batch_origins, set_storage_time, shed_state,
         take_gaps, take_given_times, take_late_backlog, take_progress, waiting_origins,

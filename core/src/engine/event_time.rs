@@ -5,13 +5,14 @@ use std::collections::{HashMap, HashSet};
 
 use super::turn::{Arriving, Load, Work};
 use super::{Engine, Kind};
-use crate::event::EventId;
+use crate::event::{Event, EventId};
+use crate::value::Value;
 use crate::gap::{Cause, Gap};
 use crate::node::{Hop, Sink};
 use crate::operator::progress_tracker::Mark;
 use crate::operator::watermark::{Beat, LateBacklog, Waiting};
-use crate::operator::{Announcer, Batch, Operator, Out, Position, ProducerFaults};
-use crate::origin::{OriginId, WriterId};
+use crate::operator::{Announcer, Batch, Item, Operator, Out, Position, ProducerFaults};
+use crate::origin::{Origin, OriginId, WriterId};
 use crate::progress::{News, Progress};
 
 /// The name of an origin that never has items.
@@ -207,6 +208,26 @@ impl Engine {
     /// Return the gaps that have entered the graph or were found in it since the last call.
     pub fn take_gaps(&mut self) -> Vec<(WriterId, Gap)> {
         std::mem::take(&mut self.out.gaps)
+    }
+
+    /// Give the lookups in a route stored versions of their table, ahead of a replay. Returns whether there are any lookups.
+    pub fn preload_table(&mut self, route: usize, events: &[&Event]) -> bool {
+        let (mut has_lookups, codec) = (false, self.routes[route].codec);
+        for edge in &self.routes[route].edges {
+            if let Kind::Port(id, stage, 1, _) = self.edges[edge].kind
+                && let Some(node) = self.nodes.get_mut(&id)
+                && node.stages.get(stage).is_some_and(|it| it.kind == "lookup_join")
+                && let Some(operator) = node.operator(stage)
+            {
+                has_lookups = true;
+                for event in events.iter().filter(|event| !event.is_provisional) {
+                    let mut item = Item::enter(event, VALUE, 0);
+                    item.origin = Origin::of_remote(event);
+                    operator.preload(item);
+                }
+            }
+        }
+        has_lookups
     }
 
     /// Let the gaps that end up to a time taint no further state.

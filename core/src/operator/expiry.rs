@@ -116,6 +116,10 @@ impl Operator for Expiring {
         self.stage.state_gaps(port)
     }
 
+    fn preload(&mut self, item: Item) {
+        self.stage.preload(item);
+    }
+
     fn waiting_for(&self, now: i64) -> Vec<watermark::Waiting> {
         self.stage.waiting_for(now)
     }

@@ -11,6 +11,7 @@ use super::gaps::Source;
 use super::join::{SIDES, combine};
 use super::keyed::{Key, keys_default};
 use super::lookup_wait::WaitingItems;
+use super::stored_versions::StoredVersions;
 use super::versions::{Version, Versions};
 use super::watermark::{self, Beat, Waiting};
 use super::window::ITEMS_DEFAULT;
@@ -68,6 +69,7 @@ struct Lookup {
     by: Keys,
     settings: LookupSettings,
     table: Versions,
+    stored: StoredVersions,
     /// Those of the table.
     gaps: StateGaps,
     waiting: Option<WaitingItems>,
@@ -88,7 +90,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         table: Versions::new(settings.keys_max, settings.versions_max),
         gaps: StateGaps::default(),
         waiting: settings.wait.map(WaitingItems::new).transpose()?,
-        counter: 0,
+stored: StoredVersions::default(), counter: 0,
         settings,
     }))
 }
@@ -155,7 +157,7 @@ impl Lookup {
         }
         let (own, mut taints) = (self.key(&item), 0);
         for key in covering(&own) {
-            let right = match self.table.at(&key, item.time) {
+            let right = match (self.stored.at(&key, item.time)).or_else(|| self.table.at(&key, item.time)) {
                 Some(Version::Found(right)) => right.clone(),
                 // The item would have waited for this version.
                 Some(Version::Later(right)) if self.waiting.is_some() => right.clone(),
@@ -202,6 +204,9 @@ impl Lookup {
         let key = self.key(item);
         let has_versions = self.settings.versioned && out.is_durable() && !out.is_live;
         let since = if has_versions { item.time } else { i64::MIN };
+        if has_versions && self.stored.is_empty() {
+            self.table.report_if_late(&key, item, out);
+        }
         (self.table).insert(&key, item, since, &mut self.counter, out);
         for left in self
             .waiting
@@ -242,6 +247,13 @@ impl Operator for Lookup {
         (port == 1).then_some(&mut self.gaps)
     }
 
+    fn preload(&mut self, mut item: Item) {
+        // The replay reports a key that fails.
+        if self.settings.versioned && self.by.set(1, &mut item).is_ok() {
+            self.stored.insert(self.key(&item), item);
+        }
+    }
+
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
         if let (Some(waiting), 0) = (&mut self.waiting, port) {
             waiting.watermarks.take_progress(0, progress, out);
@@ -266,7 +278,7 @@ impl Operator for Lookup {
         let is_plain = port == 0
             && self.by.is_empty()
             && rows.is_keyless()
-            && self.waiting.is_none()
+            && self.waiting.is_none() && self.stored.is_empty()
             && self.gaps.gaps.is_empty();
         let applies =
             |since| since == i64::MIN || (0..chunk.len()).all(|row| chunk.times.get(row) >= since);

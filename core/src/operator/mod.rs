@@ -58,6 +58,7 @@ mod shadow;
 mod sort;
 mod sorted;
 mod state_gaps;
+mod stored_versions;
 mod switch;
 mod take;
 pub mod tick;
@@ -142,6 +143,9 @@ pub trait Operator: Send {
     fn state_gaps(&mut self, _port: usize) -> Option<&mut StateGaps> {
         None
     }
+
+    /// Take a stored version of the table on its second port, ahead of a replay.
+    fn preload(&mut self, _item: Item) {}
 
     /// Process one item.
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out);

@@ -78,9 +78,6 @@ impl Versions {
         counter: &mut u64,
         out: &mut Out,
     ) {
-        if since != i64::MIN {
-            self.report_if_late(key, item, out);
-        }
         self.rows.charge(key, item, out);
         let fresh = || Row {
             item: item.clone(),
@@ -137,7 +134,7 @@ impl Versions {
     }
 
     /// Report a version that applies to items which have passed, unless it has the value that they got.
-    fn report_if_late(&self, key: &Key, item: &Item, out: &mut Out) {
+    pub(super) fn report_if_late(&self, key: &Key, item: &Item, out: &mut Out) {
         let used = covering(key).find_map(|key| match self.at(&key, item.time)? {
             Version::Found(old) if old.value.same(&item.value) => Some(i64::MIN),
             Version::Later(_) => None,
