@@ -151,29 +151,6 @@ pub(crate) fn keep_origins(graph: &GraphBase, until_ns: i64) {
     graph.state().engine.keep_origins(until_ns);
 }
 
-/// From the next input on, let no watermark that is the minimum of all origins pass a time. None is no limit.
-#[pyfunction]
-pub(crate) fn limit_watermarks(graph: &GraphBase, max_ns: Option<i64>) {
-    graph.state().engine.limit_watermarks(max_ns);
-}
-
-/// Remove that limit, and emit the results that it has held back.
-#[pyfunction]
-pub(crate) fn release_watermarks(py: Python<'_>, graph: &GraphBase) -> PyResult<()> {
-    limit_watermarks(graph, None);
-    for (id, stage) in act(py, graph, Engine::stages_in_order)? {
-        act(py, graph, |engine| engine.refresh_watermarks(id, stage))?;
-    }
-    Ok(())
-}
-
-/// Return the earliest time of the late backlog since the last call, its route tag, and its last time of storage.
-#[pyfunction]
-pub(crate) fn take_late_backlog(graph: &GraphBase) -> Option<(i64, Tag, i64)> {
-    let backlog = graph.state().engine.take_late_backlog()?;
-    Some((backlog.since, backlog.route, backlog.stored))
-}
-
 /// Say when the next events and reports were stored. None: they are live.
 #[pyfunction]
 pub(crate) fn set_storage_time(
@@ -262,7 +239,11 @@ pub(crate) fn take_gaps(graph: &GraphBase) -> Vec<(Tag, Tag, Gap)> {
 
 /// Give the lookups in a route stored versions of their table, ahead of a replay. Returns whether there are any lookups.
 #[pyfunction]
-pub(crate) fn preload_table(graph: &GraphBase, r: &Bound<'_, RouteBase>, events: Vec<PyRef<'_, Event>>) -> PyResult<bool> {
+pub(crate) fn preload_table(
+    graph: &GraphBase,
+    r: &Bound<'_, RouteBase>,
+    events: Vec<PyRef<'_, Event>>,
+) -> PyResult<bool> {
     let route = graph.index(r.py(), r)?;
     let events: Vec<_> = events.iter().map(|event| &event.inner).collect();
     Ok(graph.state().engine.preload_table(route, &events))
@@ -272,13 +253,6 @@ pub(crate) fn preload_table(graph: &GraphBase, r: &Bound<'_, RouteBase>, events:
 #[pyfunction]
 pub(crate) fn accept_gaps(graph: &GraphBase, until_ns: i64) {
     graph.state().engine.accept_gaps(until_ns);
-}
-
-/// Return the earliest time of storage at which an origin last advanced that a graph or a reader waits for.
-#[pyfunction]
-pub(crate) fn oldest_origin_ns(py: Python<'_>, graph: &GraphBase) -> PyResult<Option<i64>> {
-    let now = graph.clock.now(py)?;
-    Ok(graph.state().engine.oldest_origin(now.steady))
 }
 
 /// Have the stage on event time with the largest state give up a part of it. Returns false if none can.

@@ -6,17 +6,14 @@ use std::collections::{HashMap, HashSet};
 use super::turn::{Arriving, Load, Work};
 use super::{Engine, Kind};
 use crate::event::{Event, EventId};
-use crate::value::Value;
 use crate::gap::{Cause, Gap};
 use crate::node::{Hop, Sink};
 use crate::operator::progress_tracker::Mark;
-use crate::operator::watermark::{Beat, LateBacklog, Waiting};
+use crate::operator::watermark::{Beat, Waiting};
 use crate::operator::{Announcer, Batch, Item, Operator, Out, Position, ProducerFaults};
-use crate::origin::{Origin, OriginId, WriterId};
+use crate::origin::{Origin, WriterId};
 use crate::progress::{News, Progress};
-
-/// The name of an origin that never has items.
-const NO_ORIGIN: u64 = u64::MAX - 2;
+use crate::value::Value;
 
 impl Engine {
     /// Tell each stage what the later ones need of it, if the graph has changed.
@@ -216,12 +213,15 @@ impl Engine {
         for edge in &self.routes[route].edges {
             if let Kind::Port(id, stage, 1, _) = self.edges[edge].kind
                 && let Some(node) = self.nodes.get_mut(&id)
-                && node.stages.get(stage).is_some_and(|it| it.kind == "lookup_join")
+                && node
+                    .stages
+                    .get(stage)
+                    .is_some_and(|it| it.kind == "lookup_join")
                 && let Some(operator) = node.operator(stage)
             {
                 has_lookups = true;
                 for event in events.iter().filter(|event| !event.is_provisional) {
-                    let mut item = Item::enter(event, VALUE, 0);
+                    let mut item = Item::enter(event, Value::of(event, codec, route), 0);
                     item.origin = Origin::of_remote(event);
                     operator.preload(item);
                 }
@@ -259,26 +259,6 @@ impl Engine {
         self.out.keeps_origins_until = until;
     }
 
-    /// Limit the minimum of all origins. A stage applies the change with its next input, or in `refresh_watermarks`.
-    pub fn limit_watermarks(&mut self, max: Option<i64>) {
-        self.out.watermark_max = max;
-    }
-
-    /// Have a stage emit what is due under the present limit.
-    pub fn refresh_watermarks(&mut self, id: u32, stage: usize) {
-        let nothing = Progress {
-            origin: OriginId::local(NO_ORIGIN),
-            epoch: 0,
-            news: News::Ended,
-        };
-        self.act_on(id, stage, |it, out| it.on_progress(0, nothing, out));
-    }
-
-    /// Return the late backlog since the last call.
-    pub fn take_late_backlog(&mut self) -> Option<LateBacklog> {
-        self.out.late_backlog.take()
-    }
-
     /// Return whether the graph has published events with times of their own on a route since the last call.
     pub fn take_given_times(&mut self, route: usize) -> bool {
         std::mem::take(&mut self.routes[route].has_given_times)
@@ -304,21 +284,6 @@ impl Engine {
     /// Return the producers that operators have found at fault.
     pub fn producer_faults(&self) -> &ProducerFaults {
         &self.out.producer_faults
-    }
-
-    /// Return the earliest time of storage at which an origin last advanced that this graph or a reader waits for.
-    pub fn oldest_origin(&mut self, steady: i64) -> Option<i64> {
-        let mut times: Vec<_> = (self
-            .waiting_for(steady.saturating_add(self.out.storage_offset()))
-            .iter())
-        .map(|one| one.since)
-        .collect();
-        for (id, stage) in self.stages_in_order() {
-            let node = self.nodes.get_mut(&id);
-            let announcer = node.and_then(|node| node.operator(stage)?.announcer());
-            times.extend(announcer.and_then(|it| it.advanced_at()));
-        }
-        times.into_iter().min()
     }
 
     /// Return the origins that results have waited for since more than `idle` before a time of the wall clock.

@@ -71,12 +71,6 @@ pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Announcer {
-    /// Return the earliest time of storage at which an origin of its output last advanced.
-    #[must_use]
-    pub fn advanced_at(&self) -> Option<i64> {
-        self.watermarks.advanced_at()
-    }
-
     fn collect(&mut self, out: &mut Out) {
         self.watermarks.pass_on(out);
         (self.step).extend(out.progress.drain(..).map(|(_, progress)| progress));

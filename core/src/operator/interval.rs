@@ -177,7 +177,6 @@ impl Interval {
         let has_lost_partner = time <= arrival.floor && arrival.floor > i64::MIN;
         if time.saturating_add(self.tolerance()) <= closed || has_lost_partner {
             self.state.late += 1;
-            (self.watermarks).record_late(port, &key, &item, &arrival, out);
             self.watermarks.lose(Cause::Late, &key, (time, time), out);
             reject(port, item, DropReason::Late, out);
         } else if item.edge != 0 && self.index.ids.contains(&(port, item.id)) {

@@ -90,7 +90,8 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         table: Versions::new(settings.keys_max, settings.versions_max),
         gaps: StateGaps::default(),
         waiting: settings.wait.map(WaitingItems::new).transpose()?,
-stored: StoredVersions::default(), counter: 0,
+        stored: StoredVersions::default(),
+        counter: 0,
         settings,
     }))
 }
@@ -157,7 +158,9 @@ impl Lookup {
         }
         let (own, mut taints) = (self.key(&item), 0);
         for key in covering(&own) {
-            let right = match (self.stored.at(&key, item.time)).or_else(|| self.table.at(&key, item.time)) {
+            let right = match (self.stored.at(&key, item.time))
+                .or_else(|| self.table.at(&key, item.time))
+            {
                 Some(Version::Found(right)) => right.clone(),
                 // The item would have waited for this version.
                 Some(Version::Later(right)) if self.waiting.is_some() => right.clone(),
@@ -278,7 +281,8 @@ impl Operator for Lookup {
         let is_plain = port == 0
             && self.by.is_empty()
             && rows.is_keyless()
-            && self.waiting.is_none() && self.stored.is_empty()
+            && self.waiting.is_none()
+            && self.stored.is_empty()
             && self.gaps.gaps.is_empty();
         let applies =
             |since| since == i64::MIN || (0..chunk.len()).all(|row| chunk.times.get(row) >= since);

@@ -334,9 +334,6 @@ pub struct Out {
     pub(crate) gets_reports: bool,
     /// Before this time of storage, no origin expires or becomes stale, ns.
     pub(crate) keeps_origins_until: i64,
-    /// The minimum of an input's origins does not advance beyond this, ns.
-    pub(crate) watermark_max: Option<i64>,
-    pub(crate) late_backlog: Option<watermark::LateBacklog>,
     /// The producer of this graph's own events.
     pub(crate) producer: Tag,
     pub(crate) producer_faults: ProducerFaults,

@@ -73,7 +73,6 @@ impl Sort {
         };
         if time <= arrival.watermark.max(arrival.floor) {
             self.state.late += 1;
-            self.watermarks.record_late(0, &key, &item, &arrival, out);
             self.watermarks.lose(Cause::Late, &key, (time, time), out);
             out.drop(DropReason::Late, &item);
         } else {

@@ -13,7 +13,6 @@
 //! - The work for an item does not grow with the number of origins or keys, but for the depth of a few trees.
 //! - A stage takes all keys that are due before it passes progress on, and before it takes the next item.
 
-mod backlog;
 mod clock;
 mod coverage;
 mod early;
@@ -26,7 +25,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::backlog::LateBacklog;
 pub use self::clock::{Beat, TimeSettings};
 pub(super) use self::clock::{Clock, PASS_STEP_MAX, SECOND};
 use self::coverage::Widen;
@@ -77,8 +75,6 @@ pub(super) struct State {
     expires_at: i64,
     /// If the minimum of all origins is passed on: the last time of it that was.
     merged_told: Option<i64>,
-    /// The value of `Out::watermark_max` that applies.
-    watermark_max: Option<i64>,
     day: WallClockMonitor,
     /// The longest wait of any writer, ns.
     pub(super) wait_max: i64,
@@ -107,7 +103,6 @@ impl Default for State {
             next_number: PORTS,
             expires_at: NOTHING,
             merged_told: None,
-            watermark_max: None,
             day: WallClockMonitor::default(),
             wait_max: WAIT_MAX,
             has_shared_keys: false,
@@ -336,7 +331,6 @@ impl Watermarks {
             self.gap_starts.clear();
         }
         self.keeps_origins = self.now < out.keeps_origins_until;
-        self.follow_limit(out);
     }
 
     /// Return the number of an origin that has sent an item. Its writer is heard before any is given up.

@@ -8,8 +8,9 @@ import pytest
 
 from testing.tests.differential import oracle
 from testing.tests.differential.check import differences, report
+from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
-from testing.tests.differential.plan import DAY_S, Fault, draw_plan
+from testing.tests.differential.plan import DAY_S, LOSSES, Fault, draw_plan
 
 ENGINE_SEEDS = range(1, 301)
 MESH_SEEDS = range(1, 31)
@@ -55,9 +56,10 @@ def test_a_rewind_in_a_mesh_agrees_with_the_oracle(seed: int) -> None:
     check(seed, in_mesh=True, with_rewinds=True)
 
 
-def test_the_seeds_draw_every_stage_and_an_outage_of_a_week() -> None:
+def test_the_seeds_draw_every_stage_and_loss_and_an_outage_of_a_week() -> None:
     plans = [draw_plan(seed, in_mesh=False) for seed in ENGINE_SEEDS[:100]]
-    assert {stage.kind for plan in plans for stage in plan.stages} == set(KINDS)
+    assert {stage.kind for plan in plans for stage in plan.stages} == {*KINDS, "check", "handler"}
+    assert {plan.loss for plan in plans} == {*LOSSES, ""}
     outages_s = [
         end.at_s - begin.at_s
         for plan in plans
@@ -65,6 +67,11 @@ def test_the_seeds_draw_every_stage_and_an_outage_of_a_week() -> None:
         if isinstance(begin, Fault) and begin.what == "disconnect" and begin.who in plan.clocks
     ]
     assert 7 * DAY_S <= max(outages_s) < 8 * DAY_S
+
+
+def test_the_seeds_check_when_results_appear() -> None:
+    outcomes = (run_on_engine(draw_plan(seed, in_mesh=False)) for seed in ENGINE_SEEDS[:30])
+    assert any(len(outcome.timed()) > 10 for outcome in outcomes)
 
 
 def test_the_oracle_does_not_import_meshfold() -> None:

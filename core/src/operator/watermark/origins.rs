@@ -400,10 +400,9 @@ impl Watermarks {
                 known.watermark
             };
             if !is_stale && time <= indexed {
-                let least = self.limited(indexed);
-                if input.is_used && least > input.watermark {
-                    self.state.inputs[port].watermark = least;
-                    self.wake(port as u64, least);
+                if input.is_used && indexed > input.watermark {
+                    self.state.inputs[port].watermark = indexed;
+                    self.wake(port as u64, indexed);
                 }
                 return;
             }
@@ -429,7 +428,7 @@ impl Watermarks {
     pub(super) fn follow_until(&mut self, arrival: i64) {
         for port in 0..self.clock.ports {
             if self.slowest[port].is_empty() && !self.clock.watermark {
-                let passed = (port as u64, self.limited(arrival), None);
+                let passed = (port as u64, arrival, None);
                 let last = self.waiting.range((port as u64, UNKNOWN, None)..passed);
                 if let Some(due) = last.map(|(_, due, _)| *due).next_back() {
                     let input = &mut self.state.inputs[port];
@@ -553,13 +552,6 @@ impl Watermarks {
             }
         };
         found.into_iter().map(named).collect()
-    }
-
-    /// Return the earliest time of storage at which an origin that counts last advanced.
-    pub(in crate::operator) fn advanced_at(&self) -> Option<i64> {
-        let origins = self.origins.range(PORTS..READY).map(|(_, known)| known);
-        let counting = origins.filter(|known| known.indexed.is_some());
-        counting.map(|known| known.advanced_at).min()
     }
 }
 

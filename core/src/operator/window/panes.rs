@@ -154,7 +154,6 @@ impl<S: Shape> Windowed<S> {
         match self.shape.fit(&self.slices, number, time, closed) {
             Fit::Late => {
                 self.state.late += u64::from(!item.is_provisional);
-                self.watermarks.record_late(0, &key, &item, &arrival, out);
                 if !item.is_provisional {
                     self.watermarks.lose(Cause::Late, &key, (time, time), out);
                 }

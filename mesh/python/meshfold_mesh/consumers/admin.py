@@ -20,10 +20,13 @@ from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.authorization import administers, holds_action, require_action
 from meshfold_mesh.member.consumer_names import may_list_consumer, may_run, require_consumer_control
 from meshfold_mesh.protocol.consumers import (
+    CONSUMER_ACCEPT,
     CONSUMER_LETTERS,
     CONSUMER_SHOW,
     CONSUMER_SYNC,
     RETRYING,
+    AcceptedGaps,
+    AcceptGaps,
     ChangedDeadLetters,
     ChangeDeadLetters,
     CommandResult,
@@ -60,6 +63,8 @@ class ConsumerAdmin:
         self._audit = host.diagnostics.audit
         self._waiting = host.waiting
         self._find = find
+        self._clock = host.me.clock
+        responder.serve(CONSUMER_ACCEPT, self._accept)
         responder.serve(CONSUMER_SHOW, self._show)
         responder.serve(CONSUMER_SYNC, self._sync)
         responder.serve(CONSUMER_LETTERS, self._change_letters)
@@ -191,6 +196,16 @@ class ConsumerAdmin:
                     await poll_until(lambda: last_result().id == command.id)
                     await registration.report()
         return last_result()
+
+    async def _accept(self, sender: Identity, asked: AcceptGaps) -> AcceptedGaps:
+        (runner,) = await self._wait_for([(asked.name, asked.task)])
+        self._require_control(sender, runner, "accept the gaps of")
+        route = Address.parse(asked.route) if asked.route else None
+        async with runner.changing():
+            had_gaps = runner.accept_gaps(route, self._clock.now_ms() * 10**6)
+        if had_gaps:
+            self._audit.record(sender.name, "accept", asked.route, True, f"the gaps of {asked.name}")
+        return AcceptedGaps(had_gaps)
 
     async def _change_letters(self, sender: Identity, asked: ChangeDeadLetters) -> ChangedDeadLetters:
         (runner,) = await self._wait_for([(asked.name, asked.task)])

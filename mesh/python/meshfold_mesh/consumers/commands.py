@@ -6,7 +6,6 @@ This module uses no network and no clock.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
@@ -14,12 +13,13 @@ import msgspec
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
+from meshfold_mesh.consumers.gap_records import GapRecords
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.disk.local_rows import outbox_name
 from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
 
-__all__ = ("AppliedCommands", "input_counts", "moved", "seek_command", "skipped_events")
+__all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")
 
 _PART: Final = "commands"
 #: Maximum number of seeks to an event time that a task has not caught up with. The oldest is dropped.
@@ -36,6 +36,8 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     #: They apply until the task has caught up.
     skip_rules: list[SkipRule] = []
     supersessions: AppliedSupersessions = msgspec.field(default_factory=AppliedSupersessions)
+    #: A rewind or an operator removes them.
+    gaps: GapRecords = msgspec.field(default_factory=GapRecords)
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> AppliedCommands:
@@ -46,11 +48,11 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     def parts(self) -> dict[str, bytes]:
         """Its contribution to the next checkpoint."""
         is_used = self.seek.id or self.request or self.skip_rules or self.supersessions.inputs
-        return {_PART: _APPLIED.encode(self)} if is_used else {}
+        return {_PART: _APPLIED.encode(self)} if is_used or self.gaps != GapRecords() else {}
 
     @classmethod
     def inherited(cls, checkpoints: Sequence[Mapping[str, bytes]]) -> AppliedCommands:
-        """Return the unfinished seeks and the supersessions that a new partition gets from the old ones."""
+        """Return the unfinished seeks, supersessions and gaps that a new partition gets from the old ones."""
         old = list(map(cls.of, checkpoints))
         rules = [rule for commands in old for rule in commands.skip_rules]
         # Of the rules of one seek, that of the slowest partition is safe for all keys.
@@ -59,6 +61,7 @@ class AppliedCommands(msgspec.Struct, array_like=True):
         if applied := [commands.supersessions for commands in old if commands.supersessions.inputs]:
             # One partition that has read superseded results is enough for the consumer to need a rewind.
             inherited.supersessions = min(applied, key=lambda own: sum(map(len, own.records.values())))
+        inherited.gaps.include(commands.gaps for commands in old)
         return inherited
 
     def start_at(self, time_ns: int | None) -> None:
@@ -145,13 +148,3 @@ def skipped_events(
             return None
         skipped += max(0, (stored.events or 0) - own.events)
     return skipped if command.stored else None
-
-
-def seek_command(consumer: str, since_ns: int, node: str) -> str:
-    """Return the command line that recomputes the results from an event time on.
-
-    :param node: the node that has the checkpoint, or an empty string with failover
-    """
-    time = datetime.fromtimestamp(max(0, since_ns) // 10**9, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    target = f"{time} --backward" if since_ns > 0 else "first"
-    return f"meshfold consumer seek {consumer} --to {target}" + (f" --node {node}" if node else "")

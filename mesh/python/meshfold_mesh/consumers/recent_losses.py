@@ -16,7 +16,7 @@ _log = get_logger("meshfold.mesh")
 #: Seconds after its last increase for which a counter is reported as a warning.
 WARNING_S: Final = 24 * 3600
 #: For each loss counter: the hidden counter with the Unix time of its last increase.
-LOSS_TIMES: Final = {name: f"{name}_at_s" for name in ("missed", "late", "invalid", "reordered")}
+LOSS_TIMES: Final = {name: f"{name}_at_s" for name in ("missed", "invalid", "reordered")}
 
 
 def record_losses(task: TaskName, counters: Counter[str], saved: Mapping[str, int], now_ms: int) -> None:

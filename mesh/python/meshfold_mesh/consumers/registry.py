@@ -145,6 +145,7 @@ def _row(runner: TaskRunner, now_ms: int, *, with_progress: bool) -> TaskRow:
         failover=not runner.checkpoints.is_local,
         counters={what: counters.get(what, 0) for what in COUNTERS},
         recent_losses=recent_losses(runner.counters, now_ms),
+        gaps=runner.gaps(now_ms * 10**6),
         gauges=runner.gauges() | {"dead_letters": runner.dead_events()},
         progress=runner.progress(runner.offset()) if with_progress else None,
         oldest_job_s=0.0 if queue is None else max(0.0, queue.oldest_age),

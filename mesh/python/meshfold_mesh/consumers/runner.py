@@ -8,6 +8,7 @@ checkpoint.
 from __future__ import annotations
 
 import copy
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple, Self
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.graph import Graph
+from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
@@ -25,15 +27,19 @@ from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.producer_shares import ProducerShares
+from meshfold_mesh.consumers.recent_losses import LOSS_TIMES
 from meshfold_mesh.log import DurableLog, ReaderOffset
+from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.consumers import ConsumerCommand, ConsumerKind, QueueDetails, TaskProgress
+from meshfold_mesh.protocol.gaps import TaskGaps
 from meshfold_mesh.protocol.node_queries import OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_native import accept_gaps
 
 __all__ = (
     "AskReader",
@@ -285,6 +291,45 @@ class TaskRunner(ABC):
     def latest(self) -> Event[Any] | None:
         """Return the newest event that it has read, if it keeps that outside a graph."""
         return None
+
+    def lookahead_ns(self) -> int:
+        """Return by how much a result can be earlier than an event that it depends on."""
+        return 0
+
+    def gaps(self, now_ns: int) -> TaskGaps | None:
+        """Return the gaps that `meshfold status` reports."""
+        definition = self.definition
+        stored = [route for route in definition.outputs if route.has_history] or definition.inputs
+        ages_s = [ShareOptions.of(route).retention.age_s or math.inf for route in stored]
+        expired_ns = int(max(0, now_ns - max(ages_s, default=0) * 10**9))
+        records = self.commands.gaps
+        has_missed = (
+            records.missed(self.counters) > 0
+            and self.counters.get(LOSS_TIMES["missed"], 0) * 10**9 > expired_ns
+        )
+        ahead_ns = self.lookahead_ns() if records.records else 0
+        return records.summary(expired_ns, has_missed=has_missed, lookahead_ns=ahead_ns)
+
+    def accept_gaps(self, route: Address | None, now_ns: int) -> bool:
+        """Stop reporting the gaps in a route or in all, within `changing`. Return whether it had any."""
+        definition = self.definition
+        records = self.commands.gaps
+
+        def covers(other: Address) -> bool:
+            return route is None or route == other or route.covers(other)
+
+        is_all = all(covers(r.addr) for r in definition.inputs) or any(
+            covers(r.addr) for r in definition.outputs
+        )
+        had_gaps = records.accept(lambda text: is_all or bool(text and covers(Address.parse(text))))
+        has_others = records.summary(0, has_missed=False) is not None
+        if not (is_all or any(covers(r.addr) for r in definition.inputs) or (had_gaps and not has_others)):
+            return had_gaps
+        missed = records.missed(self.counters)
+        records.accepted_missed += missed
+        if self.graph is not None and not has_others:
+            accept_gaps(self.graph, now_ns)
+        return had_gaps or missed > 0
 
     def dead_events(self) -> int:
         """Return the events in its dead letters, without those that another partition shows."""

@@ -22,6 +22,7 @@ from meshfold_mesh.protocol.supersessions import NEVER, STATE_ID_BYTES, Downstre
 from meshfold_mesh.protocol.waiting import ORIGINS_SHOWN_MAX, WaitingOrigin
 
 __all__ = (
+    "CONSUMER_ACCEPT",
     "CONSUMER_CANCEL",
     "CONSUMER_COMMAND",
     "CONSUMER_LETTERS",
@@ -39,6 +40,8 @@ __all__ = (
     "RETRYING",
     "TASKS_SHOWN_MAX",
     "TASK_PROGRESS",
+    "AcceptGaps",
+    "AcceptedGaps",
     "ChangeDeadLetters",
     "ChangedDeadLetters",
     "CommandResult",
@@ -422,6 +425,21 @@ class ChangeDeadLetters(ChangeRequest, frozen=True):
     events: Annotated[list[_Id], msgspec.Meta(max_length=LETTERS_NAMED_MAX)] | None = None
 
 
+class AcceptGaps(ChangeRequest, frozen=True):
+    """The query `consumer_accept`: a task is to stop reporting its gaps."""
+
+    name: ElectionName
+    task: _Task
+    #: an input, which may have placeholders, or an output. Empty: all routes
+    route: Name = ""
+
+
+class AcceptedGaps(Record, frozen=True):
+    """Whether the task had such gaps."""
+
+    had_gaps: bool
+
+
 class ChangedDeadLetters(Record, frozen=True):
     """The number of changed dead letters, of their events, and of those that cannot be redriven."""
 
@@ -528,6 +546,15 @@ CONSUMER_SYNC: Final = Call(
     CommandResult,
     answered_by="node",
     timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+CONSUMER_ACCEPT: Final = Call(
+    "consumer_accept",
+    AcceptGaps,
+    AcceptedGaps,
+    answered_by="node",
+    timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
 )

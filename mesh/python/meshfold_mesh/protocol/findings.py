@@ -15,6 +15,7 @@ from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.consumers import task_label
 from meshfold_mesh.protocol.field_types import TEXT_CHARS_MAX
 from meshfold_mesh.protocol.flow_totals import backlogs_of, lag_text, reader_of
+from meshfold_mesh.protocol.gaps import gap_problem
 from meshfold_mesh.protocol.leaders import control_of, groups_of, responding_voters
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
@@ -24,7 +25,6 @@ from meshfold_mesh.protocol.subjects import GROUP
 
 __all__ = (
     "DISK_BYTES_MIN",
-    "LATE_FIX",
     "backlog_problems",
     "bridge_problem",
     "dead_letter_problem",
@@ -45,12 +45,6 @@ BACKLOG_S_MAX: Final = 10
 #: A queue inside a node has a backlog if it holds more events than this, and more than arrive in one second.
 WAITING_MAX: Final = 10
 #: An outage of less than eight days makes no event late, so the advice is only about order.
-LATE_FIX: Final = "if their producer publishes out of order, correct its clock or increase `out_of_orderness`"
-#: In a consumer, an event can also be late because it was a dead letter upstream.
-_REDRIVEN_FIX: Final = (
-    "if they were redriven, or are from a new device, rewind with"
-    " `meshfold consumer seek NAME --to TIME --backward`"
-)
 DAY_MS: Final = 86_400_000
 #: For each kind in `Report.expires_ms`: its display name, how many days before expiry it should have been
 #: renewed, and the advice.
@@ -111,6 +105,7 @@ def findings(
         problems += filter(None, (dead_letter_problem(report.name, row) for row in report.tasks))
         for link in report.links:
             problems += _of_link(name, link)
+    problems += _of_gaps(reports)
     if voters is not None:
         problems += _of_voters(reports, voters)
         problems += _of_versions(reports)
@@ -260,11 +255,6 @@ def _of_task_losses(report: Report) -> Iterator[Problem]:
     for row in report.tasks:
         counters = Counter(row.counters)
         task = f"{row.consumer}/{row.task}"
-        if "missed" in row.recent_losses and (missed := counters["missed"] - counters["recovered"]) > 0:
-            text = f"{name}: {task}: events expired or were lost before {row.consumer} had read them"
-            text += f" ({missed} missed in total)"
-            fix = "increase the retention, or reduce the lag that `meshfold consumer ls` shows"
-            yield Problem(ProblemKind.TASKS, name, f"{task} missed", text, fix, "warning")
         if commits := counters["lost_commits"]:
             text = f"{name}: {task}: {commits} commits lost since the consumer was first declared"
             yield Problem(
@@ -278,10 +268,19 @@ def _of_task_losses(report: Report) -> Iterator[Problem]:
             text = f"{name}: {task}: its results depend on the order of {reordered} events that were refilled"
             fix = "check the results with the taint ORDER_POSSIBLY_OUT_OF_ORDER, and those just before them"
             yield Problem(ProblemKind.TASKS, name, f"{task} reordered", text, fix, "warning")
-        if "late" in row.recent_losses and (late := counters["late"]):
-            text = f"{name}: {task}: events dropped as late since the consumer was first declared: {late}"
-            yield Problem(
-                ProblemKind.TASKS, name, f"{task} late", text, f"{LATE_FIX}; {_REDRIVEN_FIX}", "warning"
+
+
+def _of_gaps(reports: Mapping[str, Report]) -> Iterator[Problem]:
+    """Yield one warning for each consumer, whichever nodes run its partitions."""
+    consumers: dict[tuple[str, str], list[tuple[str, TaskRow]]] = {}
+    for name, report in sorted(reports.items()):
+        for row in report.tasks:
+            consumers.setdefault((row.consumer, "" if row.failover else name), []).append((name, row))
+    for (consumer, owner), rows in consumers.items():
+        if found := [(name, row.gaps) for name, row in rows if row.gaps is not None]:
+            counters = sum((Counter(row.counters) for _, row in rows), Counter[str]())
+            yield gap_problem(
+                found[0][0], consumer, [gaps for _, gaps in found], counters, failover=not owner
             )
 
 

@@ -31,6 +31,7 @@ from meshfold_mesh.protocol.field_types import (
     VersionText,
 )
 from meshfold_mesh.protocol.flow_totals import FlowTotals
+from meshfold_mesh.protocol.gaps import TaskGaps
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.route_rows import Rows, RowsQuery
@@ -97,8 +98,9 @@ class TaskRow(Record, frozen=True):
     #: only in an unfiltered report: its progress, and for a queue the age of its oldest job
     progress: TaskProgress | None = None
     oldest_job_s: Measure = 0.0
-    #: the loss counters, such as `missed` and `late`, that have increased in the last 24 hours
+    #: the loss counters, such as `invalid`, that have increased in the last 24 hours
     recent_losses: Annotated[list[Name], msgspec.Meta(max_length=8)] = []
+    gaps: TaskGaps | None = None
 
 
 class ConnectorRow(Record, frozen=True):
@@ -262,7 +264,10 @@ class Report(Record, frozen=True, kw_only=True):
 
 def truncated_report(report: Report) -> Report:
     """Return a report within the limits of a response, with a warning for each list that was truncated."""
-    tasks = sorted(report.tasks, key=lambda row: (not row.gauges.get("dead_letters"), not row.recent_losses))
+    tasks = sorted(
+        report.tasks,
+        key=lambda row: (not row.gauges.get("dead_letters"), not (row.gaps or row.recent_losses)),
+    )
     campaigns = sorted(report.campaigns.items(), key=lambda campaign: -campaign[1])
     lists: dict[str, Sized] = {
         "tasks": tasks[:TASKS_MAX],

@@ -46,7 +46,7 @@ from meshfold_mesh.protocol.flow_totals import (
     totals_of,
 )
 from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery, QueriedEvent
-from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
+from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest, PurgeResponse
 from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.protocol.store import (
     DURABLE_RETENTION,
@@ -77,6 +77,7 @@ from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.export import export
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.lookup.consumers import accept_gaps
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -319,9 +320,10 @@ def purge(
     This frees the route's space in the store. Stop its producers first. Consumers keep what they have already
     read, such as the jobs of a queue, which `queue purge` removes.
 
-    With --lost, the stored events are kept, and those that the store has lost are no longer reported. The
-    route may then have placeholders. Without a route, the losses of all routes are accepted. Results that a
-    pipeline later recomputes without these events are still tainted STATE_PARTIAL.
+    With --lost, the stored events are kept. Those that the store has lost are no longer reported, and neither
+    are the gaps of the running consumers that read or write the route. The route may then have placeholders.
+    Without a route, the losses of all routes are accepted. Results that lack these events stay tainted
+    STATE_PARTIAL.
 
     Example: meshfold route purge edge/line/counts --yes
     """
@@ -335,8 +337,15 @@ def purge(
         confirm(f"this removes the declaration and every stored event of {route}", yes=yes)
     done = "accepted the loss of" if lost else "removed about"
     notes = [] if lost else ["a queue keeps the jobs that it has already read: see `meshfold queue purge`"]
+
+    async def run(node: Node) -> PurgeResponse:
+        purged = await node.admin.query(DURABLE_PURGE, PurgeRequest(route, lost))
+        if lost and (consumers := await accept_gaps(node, route)):
+            notes.append(f"accepted the gaps of {', '.join(consumers)}")
+        return purged
+
     call.emit(
-        call.run(lambda node: node.admin.query(DURABLE_PURGE, PurgeRequest(route, lost))),
+        call.run(run),
         lambda purged: [f"{done} {purged.events} events of {purged.route}", *notes],
     )
 

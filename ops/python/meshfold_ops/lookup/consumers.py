@@ -14,6 +14,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, GrantDenied, MeshfoldError, NotLeader, TransportTimeout
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.consumers import (
+    CONSUMER_ACCEPT,
     CONSUMER_COMMAND,
     CONSUMER_LETTERS,
     CONSUMER_LIST,
@@ -22,6 +23,7 @@ from meshfold_mesh.protocol.consumers import (
     LETTERS_SHOWN_MAX,
     RETRYING,
     TASKS_SHOWN_MAX,
+    AcceptGaps,
     ChangedDeadLetters,
     ChangeDeadLetters,
     CommandResult,
@@ -37,6 +39,7 @@ from meshfold_mesh.protocol.consumers import (
     SubmitCommand,
     SyncTask,
 )
+from meshfold_mesh.protocol.report import REPORT, ReportQuery, TaskRow
 from meshfold_mesh.protocol.waiting import WaitingOrigin
 
 if TYPE_CHECKING:
@@ -46,6 +49,7 @@ from meshfold_mesh.protocol.supersessions import Downstream
 __all__ = (
     "QUERY_TIMEOUT_S",
     "ConsumerRow",
+    "accept_gaps",
     "change_letters",
     "consumer_of",
     "consumer_rows",
@@ -273,6 +277,23 @@ async def change_letters(
     own = [(response.letters, response.events, response.unusable) for response in responses]
     letters, changed_events, unusable = map(sum, zip(shared, *own, strict=True))
     return ChangedDeadLetters(letters, changed_events, unusable)
+
+
+async def accept_gaps(node: Node, route: str) -> list[str]:
+    """Accept the gaps that running consumers report in a route, or in all. Return the consumers.
+
+    Raises the same errors as `NodeAdmin.query`.
+    """
+    reports = (await node.admin.query_all(REPORT, ReportQuery())).answers
+    rows = [(name, row) for name, report in reports.items() for row in report.tasks if row.gaps is not None]
+
+    async def accept(name: str, row: TaskRow) -> str:
+        accepted = await node.admin.query(
+            CONSUMER_ACCEPT, AcceptGaps(row.consumer, row.task, route), node=name
+        )
+        return row.consumer if accepted.had_gaps else ""
+
+    return sorted(set(await all_of(accept(*own) for own in rows)) - {""})
 
 
 async def downstream_of(node: Node, tasks: Sequence[ListedTask], action: SeekAction) -> Downstream:

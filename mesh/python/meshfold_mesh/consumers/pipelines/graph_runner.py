@@ -23,6 +23,7 @@ from meshfold_mesh.consumers.commands import AppliedCommands, input_counts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
+from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns
 from meshfold_mesh.consumers.pipelines.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
@@ -122,6 +123,10 @@ class GraphRunner(TaskRunner):
     def task(self) -> Task:
         """The task, with its state."""
         return self.state.task
+
+    def lookahead_ns(self) -> int:
+        """See `TaskRunner.lookahead_ns`."""
+        return lookahead_ns(self._state.graph)
 
     def is_retrying(self) -> bool:
         """See `TaskRunner.is_retrying`."""

@@ -300,6 +300,7 @@ class OperatorsTask(Task):
         set_hooks(self._graph, hooks)
         wiring.build(self._graph)
         self._actors = actors = TaskActors(self._graph, hooks, context.saved)
+        actors.on_dead_letter = context.push_gap
         self.has_workers = actors.has_workers
         #: by their numbers. The queue of a connection does nothing by itself
         self._operator_outputs = {
@@ -472,6 +473,11 @@ class OperatorsTask(Task):
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was created."""
         return sum(operator.dropped.get("late", 0) for operator in self._graph.operators())
+
+    def keeps_late_events(self) -> bool:
+        """See `Task.keeps_late_events`."""
+        graph = self._graph
+        return self.late_events() > 0 and not any(_discards_late(graph, info) for info in graph.operators())
 
     def clear(self, clearing: Clearing) -> None:
         """Stop saving the state of the operators."""

@@ -19,7 +19,6 @@ from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold_mesh.consumers.recent_losses import LOSS_TIMES
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.log import ReaderOffset
@@ -104,6 +103,7 @@ class Rewinder:
         rewind.include(state.rewind)
         if not rewind.is_silent:
             state.head.recompute(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
+            state.commands.gaps.recompute(rewind.since_ns or 0)
         if any(port.is_output for port in state.spec.remote_ports):
             # Their backpressure compares the numbers in the graph with those that were published.
             rewind.since_ns = None
@@ -178,9 +178,6 @@ class Rewinder:
         results = (letter for letter in state.dead.find() if letter.id.startswith(RESULT_PREFIX))
         state.dead.remove(letter for letter in results if letter.at_ms >= (time_ns or 0) // 10**6)
         self._begin(Rewind(self._passed, self._now_ns, time_ns))
-        if not command.is_downstream:
-            # If events stay late, the replay causes a new warning.
-            del state.counters[LOSS_TIMES["late"]]
 
     @property
     def _start_ns(self) -> int | None:
@@ -196,10 +193,12 @@ class Rewinder:
         if (start_ns := self._start_ns) is not None:
             since_ns = self._recomputable(command, start_ns)
             state.head.recompute(ALL_TIMES if since_ns is None else since_ns)
+            state.commands.gaps.recompute(since_ns or 0)
         state.head.rewind = Rewind(self._passed, self._now_ns, since_ns, is_reset=True)
         state.head.start = b""
         self._inputs.discard_earlier_assignments()
         del state.counters["missed"], state.counters["recovered"]
+        state.commands.gaps.accepted_missed = 0
         self._restart(b"")
 
     def end_if_replayed(self) -> None:

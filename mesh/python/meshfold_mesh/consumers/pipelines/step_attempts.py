@@ -197,6 +197,7 @@ class StepAttempts:
         if (event := take_culprit()) is not None:
             reason = f"{blamed[0].name}: {blamed[0].why}"
             self._context.dead.add(event, event.route.schema.description, reason, attempts=failing.attempts)
+            self._context.push_gap(event)
         return 1
 
     def _narrow(self, kind: StepKind, limit: int) -> int:

@@ -176,6 +176,7 @@ class StepRunner:
     def _dead_letter(self, item: WorkItem) -> None:
         graph = self._graph
         for event in item.events:
+            graph.push_gap(event)
             if item.is_invalid and not graph.dead.admits_invalid(event, item.description):
                 self._inputs.count_skipped(1)
             elif item.is_shared:

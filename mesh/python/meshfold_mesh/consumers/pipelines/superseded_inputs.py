@@ -12,12 +12,12 @@ from typing import Any, Final
 
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.commands import seek_command
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.supersessions import KEEP_ORIGINS_NS, KnownSupersessions, state_of
 from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.protocol.gaps import seek_command
 from meshfold_mesh.protocol.supersessions import NEVER, Supersession
 from meshfold_native import clear_recomputed, keep_origins, limit_report
 

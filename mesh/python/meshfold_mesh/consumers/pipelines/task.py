@@ -171,6 +171,10 @@ class Task(ABC):
         """Return how many events its operators have dropped as late since it was created."""
         return 0
 
+    def keeps_late_events(self) -> bool:
+        """Return whether it has had late events, and has published them all on routes for `late=`."""
+        return False
+
     def has_room(self) -> bool:
         """Whether `take` may be called."""
         return True
@@ -218,6 +222,8 @@ class TaskContext:
     is_replay: bool = False
     #: see `TaskHeader.epoch_seed`
     epoch_seed: bytes = b""
+    #: Tells the stages that an event has become a dead letter.
+    push_gap: Callable[[Event[Any]], object] = bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,8 @@ class TaskActors:
     def __init__(self, graph: Graph, hooks: ConsumerHooks, saved: Mapping[str, bytes]) -> None:
         self._graph = graph
         self._hooks = hooks
+        #: called with each event of a tick that has failed for good
+        self.on_dead_letter: Callable[[Event[Any]], object] = bool
         self._actors = {actor.number: actor for actor in installed_actors(graph)}
         #: A dead letter holds one event, so the events of a tick with several inputs are packed into one, on
         #: a route of its actor.
@@ -208,6 +210,8 @@ class TaskActors:
             port = next(iter(actor.port_routes), None) or _joined_route(actor)
             dead.add_without_event(f"tick-{os.urandom(12).hex()}", port, reason, attempts=failed.attempts)
             return
+        for part in failed.events:
+            self.on_dead_letter(part)
         event = failed.events[0]
         if len(failed.events) > 1:
             parts = [(part.route.schema.id, pack_events([part])) for part in failed.events]

@@ -16,6 +16,7 @@ from meshfold_core.durations import to_seconds
 from meshfold_core.errors import StoreDamaged, TooLarge, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.links.tap import Tap
+from meshfold_core.model.event import Event
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
@@ -47,12 +48,15 @@ from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER, STATE_ID_BYTE
 from meshfold_native import (
     batch_times,
     declare,
+    event_gap,
     guard_batch,
     known_routes,
     published,
+    push_progress,
     restore,
     set_intermediate,
     set_storage_time,
+    take_gaps,
 )
 
 __all__ = ("TaskGraph", "TaskHeader")
@@ -280,7 +284,14 @@ class TaskGraph:
         self._taps = {} if saved else self._attach_taps()
         self.task = spec.make(
             TaskContext(
-                graph, saved, self.counters, self.dead, self._clock, rewind is not None, head.epoch_seed
+                graph,
+                saved,
+                self.counters,
+                self.dead,
+                self._clock,
+                rewind is not None,
+                head.epoch_seed,
+                self.push_gap,
             )
         )
         self._prepare_replay()
@@ -406,6 +417,7 @@ class TaskGraph:
     def clear(self, clearing: Clearing) -> None:
         """Have the task begin empty after the next commit. It raises the errors of `Task.clear`."""
         self.task.clear(clearing)
+        self.record_gaps()
         if clearing == "all":
             self.dead.remove(self.dead.find(), "read_again")
 
@@ -437,6 +449,28 @@ class TaskGraph:
             stored_ns = self._stored_ns
         if self.spec.inputs:
             set_storage_time(self.graph, stored_ns)
+
+    def push_gap(self, event: Event[Any], *, is_filled: bool = False) -> None:
+        """Tell the stages that an event is a dead letter, or no longer one."""
+        if self.spec.reads_progress and not event.provisional:
+            content = event_gap(event, "dead_letter", is_filled)
+            push_progress(
+                self.graph, self._inputs.given(event.route), content, event.producer, event.route.tag
+            )
+
+    def record_gaps(self) -> None:
+        """Record the gaps of the last steps for `meshfold status`."""
+        found = take_gaps(self.graph)
+        if not (found and self.spec.is_stateful):
+            return
+        replay = self.backfill or self.rewind
+        since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
+        texts = {route.tag: route.text for route in known_routes(self.graph)}
+        keeps_late = any(gap.cause == "late" for *_, gap in found) and self.task.keeps_late_events()
+        for tag, producer, gap in found:
+            is_published = gap.until_ns is None or gap.until_ns >= since_ns
+            if is_published and not (keeps_late and gap.cause == "late"):
+                self.commands.gaps.add(tag + producer, texts.get(tag, ""), gap, self._clock.now()[0])
 
     @property
     def report_s(self) -> float:
@@ -471,6 +505,7 @@ class TaskGraph:
         outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])
         head.steady_ns = self._clock.now()[1]
         head.offset = offset
+        self.record_gaps()
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
         if self.rewind is not None and not self.rewind.is_reset:

@@ -40,6 +40,7 @@ from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_e
 from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.stored_tables import StoredTables
 from meshfold_mesh.consumers.pipelines.superseded_inputs import SupersededInputs
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.unread_inputs import UnreadInputs
@@ -55,6 +56,7 @@ from meshfold_mesh.log.reading.unread_events import (
 from meshfold_mesh.log.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_native import Gap, Report
 
 __all__ = ("CurrentBatch", "TaskInputs")
 
@@ -136,6 +138,9 @@ class TaskInputs(ABC):
         self._is_new = not graph.head.offset
         #: Whether the replay of a reset has reached an event that the task had not passed.
         self._is_at_new_event = False
+        self._tables = StoredTables(
+            context, graph, reads_outboxes=isinstance(reader, LogReader) and reader.reads_outboxes
+        )
         self._unread = UnreadInputs(context, graph, reader, self.offset)
         #: Whether the last work item has the reports of that.
         self._is_unread_item = False
@@ -280,6 +285,9 @@ class TaskInputs(ABC):
         """
         self._is_unread_item = self._is_live = False
         self._redriven = None
+        if self._tables.is_loading:
+            await self._tables.load_next()
+            return None
         is_released = self._unread.is_holding and self._upcoming is None and self.caught_up
         item = None if is_released else await self._next_item()
         if self._is_live or self._redriven is not None or not self._graph.spec.reads_progress:
@@ -398,7 +406,7 @@ class TaskInputs(ABC):
     def is_replayed(self, rewind: Rewind) -> bool:
         """Return whether no stored event is left for a rewind."""
         self._check_retention(rewind)
-        if any(self._graph.dead.redriven()):
+        if any(self._graph.dead.redriven()) or self._tables.is_loading:
             return False
         if self._is_at_new_event or self._batches or self.is_seeking:
             return self._is_at_new_event
@@ -500,6 +508,9 @@ class TaskInputs(ABC):
             graph.dead.remove_those_of(item.events)
         size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
         current.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
+        if decoded.error and graph.spec.reads_progress:
+            report = Report().gap(Gap("dead_letter", None, batch.stored_ns)).encode()
+            self._push_all([RouteReport(batch.route, batch.producer, report)])
         current.items = deque(items)
         if not items:
             self._finish(current)
@@ -522,6 +533,8 @@ class TaskInputs(ABC):
             if self._graph.task.late_events() > redriven.late_before:
                 self._graph.task.add_dead_letter(redriven.event, redriven.description, TOO_LATE)
             self._graph.dead.remove([redriven.letter])
+            if not self._graph.dead.find([redriven.event.id]):
+                self._graph.push_gap(redriven.event, is_filled=True)
         elif self._is_unread_item:
             self._unread.pushed()
         elif self._is_live:
@@ -612,4 +625,5 @@ class TaskInputs(ABC):
     async def aclose(self) -> None:
         """Stop reading. Idempotent."""
         self._unread.close()
+        await self._tables.aclose()
         await self.reader.close()

@@ -29,8 +29,9 @@ from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.protocol.field_types import as_version_text
-from meshfold_mesh.protocol.findings import LATE_FIX, backlog_problems, bridge_problem
+from meshfold_mesh.protocol.findings import backlog_problems, bridge_problem
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
+from meshfold_mesh.protocol.gaps import LATE_FIX
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import (
     FAILED,

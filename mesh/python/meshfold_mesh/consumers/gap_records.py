@@ -1,0 +1,126 @@
+"""`GapRecords`: what the results of a task lack, until that is repaired or accepted, or they have expired.
+
+The records only inform the operator. The engine has its own gaps, by which it taints results. This module
+uses no network and no clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+import msgspec
+
+from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
+from meshfold_mesh.protocol.gaps import ROUTES_NAMED_MAX, TaskGaps
+from meshfold_native import Gap
+
+__all__ = ("GapRecords",)
+
+#: Beyond so many records, the older half is merged by cause.
+RECORDS_MAX: Final = 256
+#: What precedes a start is no fault, and a tainted result has another gap as its cause.
+_UNREPORTED: Final = ("before_start", "expired", "tainted")
+#: Results have become final during such a gap, so they still lack the events that have filled it.
+_GIVEN_UP: Final = ("offline", "behind")
+
+
+class _Record(msgspec.Struct, array_like=True):
+    cause: str
+    route: str
+    #: event times; 0 and `END_OF_TIME_NS` if they are not known
+    since_ns: int
+    until_ns: int
+    #: when it was last seen, by the wall clock
+    seen_ns: int
+    #: Only a gap without an end is kept after that, because its producer repeats it.
+    is_accepted: bool = False
+
+
+class GapRecords(msgspec.Struct, array_like=True):
+    """The records of one task. They are saved with its checkpoint."""
+
+    records: dict[bytes, _Record] = {}
+    #: how many missed events are no longer reported
+    accepted_missed: int = 0
+
+    def add(self, name: bytes, route: str, gap: Gap, now_ns: int) -> None:
+        """Add, change or remove a gap.
+
+        :param name: identifies its route and its producer
+        """
+        if gap.cause in _UNREPORTED:
+            return
+        name += gap.id.to_bytes(8)
+        known = self.records.pop(name, None)
+        if gap.is_filled and (gap.cause not in _GIVEN_UP or known is None):
+            return
+        until_ns = END_OF_TIME_NS if gap.until_ns is None else gap.until_ns
+        record = _Record(gap.cause, route, max(0, gap.since_ns or 0), max(0, until_ns), now_ns)
+        if known is not None:
+            record.since_ns = min(record.since_ns, known.since_ns)
+            record.is_accepted = known.is_accepted
+        if not record.is_accepted or until_ns == END_OF_TIME_NS:
+            self.records[name] = record
+        self._merge()
+
+    def include(self, others: Iterable[GapRecords]) -> None:
+        """Take over the records of the tasks whose keys this one may get."""
+        for other in others:
+            self.records |= other.records
+            self.accepted_missed = max(self.accepted_missed, other.accepted_missed)
+            self._merge()
+
+    def _merge(self) -> None:
+        while len(self.records) > RECORDS_MAX:
+            older = [self.records.pop(name) for name in list(self.records)[: RECORDS_MAX // 2]]
+            for record in (record for record in older if not record.is_accepted):
+                merged = self.records.setdefault(record.cause.encode(), record)
+                merged.route = merged.route if merged.route == record.route else ""
+                merged.since_ns = min(merged.since_ns, record.since_ns)
+                merged.until_ns = max(merged.until_ns, record.until_ns)
+                merged.seen_ns = max(merged.seen_ns, record.seen_ns)
+
+    def recompute(self, since_ns: int) -> None:
+        """Record that the results from an event time on are computed again. The replay finds what remains."""
+        self.records = {name: record for name, record in self.records.items() if record.since_ns < since_ns}
+        for record in self.records.values():
+            record.until_ns = min(record.until_ns, since_ns - 1)
+
+    def accept(self, is_selected: Callable[[str], bool]) -> bool:
+        """Stop reporting the gaps on some routes. Return whether there were any."""
+        selected = [
+            name for name, own in self.records.items() if not own.is_accepted and is_selected(own.route)
+        ]
+        for name in selected:
+            self.records[name].is_accepted = True
+            if self.records[name].until_ns < END_OF_TIME_NS:
+                del self.records[name]
+        return bool(selected)
+
+    def missed(self, counters: Mapping[str, int]) -> int:
+        """Return the missed events that are neither recovered nor accepted."""
+        return max(0, counters.get("missed", 0) - counters.get("recovered", 0) - self.accepted_missed)
+
+    def summary(self, expired_ns: int, *, has_missed: bool, lookahead_ns: int = 0) -> TaskGaps | None:
+        """Return what is to be reported, if anything.
+
+        :param expired_ns: the results from before this time have expired
+        :param lookahead_ns: by how much a result can be earlier than an event that it depends on
+        """
+        shown = [
+            own
+            for own in self.records.values()
+            if not own.is_accepted and max(own.seen_ns, own.until_ns) > expired_ns
+        ]
+        if not shown:
+            return TaskGaps(["lost"]) if has_missed else None
+        since_ns = min(own.since_ns for own in shown)
+        until_ns = max(own.until_ns for own in shown)
+        return TaskGaps(
+            sorted({own.cause for own in shown} | ({"lost"} if has_missed else set())),
+            sorted({own.route for own in shown} - {""})[: ROUTES_NAMED_MAX + 1],
+            since_ns,
+            None if until_ns == END_OF_TIME_NS else until_ns,
+            max(0, since_ns - lookahead_ns),
+        )
