@@ -30,8 +30,10 @@ pub const SUCCESSOR: u16 = 128;
 pub const BY_DEVICE: u16 = 256;
 /// The item's writer has declared a maximum age, so the reports of its clock are the watermark of all its items.
 pub const BOUNDED: u16 = 512;
+/// The origins of the item's key have ended. Its own only stands in for them, and later items of the key do not wait for it.
+pub const STAND_IN: u16 = 1024;
 /// All flags.
-pub const FLAGS: u16 = 1023;
+pub const FLAGS: u16 = 2047;
 
 /// Stands for all sources of a producer.
 pub const ANY_SOURCE: u64 = u64::MAX;
@@ -321,7 +323,7 @@ impl Origin {
     /// Let the item's own time advance its origin, because no progress reports will follow it.
     #[inline]
     pub fn make_implicit(&mut self) {
-        self.flags &= !(EXPLICIT | ORDERED | SUCCESSOR | BOUNDED);
+        self.flags &= !(EXPLICIT | ORDERED | SUCCESSOR | BOUNDED | STAND_IN);
         self.others = None;
     }
 

@@ -172,6 +172,10 @@ impl Interval {
             self.state.ahead += 1;
             return reject(port, item, DropReason::Ahead, out);
         };
+        if self.is_left {
+            // A result without a match may wait for all origins of the other input.
+            self.watermarks.pass_merged(out);
+        }
         let closed = (arrival.watermark).saturating_sub(self.watermarks.clock.grace);
         // The floor is the latest time of a match for an item that is no longer stored.
         let has_lost_partner = time <= arrival.floor && arrival.floor > i64::MIN;

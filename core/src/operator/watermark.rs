@@ -42,7 +42,8 @@ use super::wall_clock_monitor::WallClockMonitor;
 use super::{Item, Out, Table};
 use crate::gap::Cause;
 use crate::origin::{
-    AHEAD, BOUNDED, BY_DEVICE, BY_KEY, DERIVED, EXPLICIT, NONE, OriginId, SHARED, WriterId,
+    AHEAD, BOUNDED, BY_DEVICE, BY_KEY, DERIVED, EXPLICIT, NONE, OriginId, SHARED, STAND_IN,
+    WriterId,
 };
 use crate::progress::{MaxAge, News, Progress, SKEW_MAX};
 
@@ -227,7 +228,7 @@ impl Watermarks {
         let port = if self.clock.watermark { 0 } else { port };
         let (mut arrival, own) = self.register(port, item, time, out)?;
         let has_writers = own.is_some() && !is_shared;
-        if let Some(own) = own.filter(|_| has_writers) {
+        if let Some(own) = own.filter(|_| has_writers && !item.origin.has(STAND_IN)) {
             arrival.floor = self.add_writer(key, own, out);
         }
         if let (Some(others), Some(_), false) =
@@ -244,7 +245,7 @@ impl Watermarks {
         if is_shared {
             arrival.floor = self.add_writer(key, port as u64, out);
             arrival.watermark = arrival.watermark.max(self.state.inputs[port].watermark);
-        } else if own.is_none()
+        } else if (own.is_none() || item.origin.has(STAND_IN))
             && let Some(entry) = self.keys.get(key)
         {
             arrival.floor = entry.state.floor;

@@ -39,10 +39,12 @@ def affected(plan: Plan, stages: Sequence[Stage], spans: Iterable[Span]) -> list
     """Return the results that can depend on some readings."""
     reach_s = sum(map(delay_s, stages)) + 1
     is_bounded = all(stage.kind in _BOUNDED and stage.aggregate not in METERS for stage in stages)
+    # One state has all open buckets of a key.
+    before_s = inf if any(stage.kind == "buckets" for stage in stages) else reach_s
     return [
         Span(
             None if is_shared(plan, stages) else device,
-            since_s - reach_s,
+            since_s - before_s,
             until_s + reach_s if is_bounded else inf,
         )
         for device, since_s, until_s in spans

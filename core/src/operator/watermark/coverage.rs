@@ -84,7 +84,7 @@ impl Watermarks {
         self.set_gap(writer, &gap, out);
     }
 
-    /// Like `lose`, for the result of one window, which has the last of the times. It affects no other window.
+    /// Like `lose`, for the results between two times. It affects no other result of this stage.
     #[cold]
     pub(in crate::operator) fn lose_result(
         &self,
@@ -94,14 +94,7 @@ impl Watermarks {
         out: &mut Out,
     ) {
         let (writer, gap) = self.find_gap(cause, key, times, out);
-        self.tell(
-            writer.origin(0),
-            News::Gap(Gap {
-                since: gap.until,
-                ..gap
-            }),
-            out,
-        );
+        self.tell(writer.origin(0), News::Gap(gap), out);
     }
 
     fn find_gap(
@@ -297,6 +290,27 @@ impl Watermarks {
         gap.id ^= self.stage;
         if gap.since <= gap.until || gap.is_filled {
             self.tell(writer.origin(0), News::Gap(gap), out);
+        }
+    }
+
+    /// Pass the gaps of the writers of a key on as gaps of that key, because its results no longer name those writers.
+    #[cold]
+    pub(super) fn pass_gaps_of(&self, key: &Key, out: &mut Out) {
+        for writer in self.keys.get(key).iter().flat_map(|it| &it.state.sources) {
+            let gaps = self.gaps.of(*writer..=*writer).map(|(_, gap)| gap);
+            for gap in gaps.filter(|gap| {
+                gap.scope == Scope::Writer && !gap.is_open() && gap.cause != Cause::Retired
+            }) {
+                let own = Gap::new(gap.cause, Scope::Key(key.clone()), gap.since, gap.until);
+                self.pass_gap(
+                    *writer,
+                    &Gap {
+                        root: gap.root,
+                        ..own
+                    },
+                    out,
+                );
+            }
         }
     }
 

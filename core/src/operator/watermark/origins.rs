@@ -434,8 +434,8 @@ impl Watermarks {
                     let input = &mut self.state.inputs[port];
                     input.watermark = input.watermark.max(due);
                     self.wake(port as u64, due);
-                    self.followed = Some(arrival);
                 }
+                self.followed = Some(arrival);
             }
         }
     }

@@ -10,7 +10,7 @@ use super::{Arrival, Beat, NOTHING, PORTS, UNKNOWN, WAIT_MAX, Watermarks};
 use crate::event::Tag;
 use crate::operator::keyed::Key;
 use crate::operator::{Item, Out};
-use crate::origin::{DERIVED, EXPLICIT, Origin, OriginId, SUCCESSOR};
+use crate::origin::{DERIVED, EXPLICIT, Origin, OriginId, STAND_IN, SUCCESSOR};
 use crate::progress::{MERGED_ROOT, News, Progress};
 
 /// The name of the merged origin before a stage has changed it.
@@ -74,7 +74,11 @@ impl Watermarks {
         let first = left.filter(|_| self.clock.ports > 1).unwrap_or(slowest);
         let id = self.output_of(first).unwrap_or_else(|| self.merged_id());
         let others = writers.iter().filter_map(|own| self.output_of(*own));
-        let others: Vec<_> = others.filter(|other| *other != id).collect();
+        // A result of a join also waits for an input on which its key has no writer.
+        let others = others.chain((slowest < PORTS).then(|| self.merged_id()));
+        let is_stand_in = id == self.merged_id() && writers.iter().all(|own| *own >= PORTS);
+        let mut others: Vec<_> = others.filter(|other| *other != id).collect();
+        others.dedup();
         let is_implicit = implies != NOTHING && watermark.min(self.held_at(first)) >= implies;
         let has_ended = writers.iter().any(|own| self.output_of(*own).is_none());
         let origin = Origin {
@@ -82,11 +86,15 @@ impl Watermarks {
             others: (!others.is_empty()).then(|| others.into()),
             flags: DERIVED
                 | if is_implicit { 0 } else { EXPLICIT }
-                | if has_ended { SUCCESSOR } else { 0 },
+                | if has_ended { SUCCESSOR } else { 0 }
+                | if is_stand_in { STAND_IN } else { 0 },
             epoch: 0,
             published: self.origins.get(&first).map_or(0, |known| known.published),
         };
-        if id == self.merged_id() {
+        if has_ended && !self.gaps.is_empty() {
+            self.pass_gaps_of(key, out);
+        }
+        if id == self.merged_id() || slowest < PORTS {
             self.pass_merged(out);
         }
         if self.clock.ports > 1
@@ -248,7 +256,11 @@ impl Watermarks {
         while let Some(number) = self.untold.pop() {
             self.tell_origin(number, out);
         }
-        if self.state.merged_told == Some(MERGED_ENDED) && !self.is_exhausted() {
+        // The keys of an origin that has ended may still have results.
+        let is_followed = || (0..PORTS).any(|port| self.first_waiting(port).is_some());
+        let is_needed = self.state.merged_told == Some(MERGED_ENDED)
+            || (!self.ended.is_empty() && is_followed());
+        if is_needed && !self.is_exhausted() {
             self.pass_merged(out);
         }
         if let Some(told) = self.merged_told() {

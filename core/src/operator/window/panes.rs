@@ -203,6 +203,16 @@ impl<S: Shape> Windowed<S> {
             let pending = next.map_or(NOTHING, |pane| pane.end - 1);
             open.done = open.done.max(closed.min(passed).min(pending));
         }
+        if item.time <= open.done
+            && !item.is_provisional
+            && let Some(first) = frame
+                .and_then(|frame| frame.ends(item.time).next())
+                .filter(|end| *end <= open.done)
+        {
+            // It is in time only for the later ones of its windows.
+            self.watermarks
+                .lose_result(Cause::Late, key, (first, open.done), out);
+        }
         let (number, is_shown) = (open.number, open.shown != UNKNOWN);
         let update = item.is_provisional.then_some(item.result);
         if update.is_none() {
@@ -358,7 +368,7 @@ impl<S: Shape> Windowed<S> {
         self.watermarks.finalize(key, pane.end);
         if forced.is_some_and(|taints| taints != 0) {
             self.watermarks
-                .lose_result(Cause::StateLimit, key, (pane.start, pane.end), out);
+                .lose_result(Cause::StateLimit, key, (pane.end, pane.end), out);
         }
         let implies = forced.map_or(pane.end, |_| NOTHING);
         if let Some(mut item) = self.result(key, pane, (summary, &before), implies, out) {
@@ -391,7 +401,7 @@ impl<S: Shape> Windowed<S> {
         let failed = |fault| {
             out.fail_result(fault, (key.clone(), pane.end));
             self.watermarks
-                .lose_result(Cause::DeadLetter, key, (pane.start, pane.end), out);
+                .lose_result(Cause::DeadLetter, key, (pane.end, pane.end), out);
         };
         let mut item = result.map_err(failed).ok()?;
         let (stage, end) = (
