@@ -188,6 +188,50 @@ async def test_all_backlogs_are_announced_before_any_is_sent(
     assert max(batches[0].seq for batches in stored) < min(first_events)
 
 
+async def test_the_first_fault_of_an_offline_truck_is_joined(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    office = await start_office(mesh, lambda pipe: pipe.interval_join(FAULTS, "4s", lambda _, code: code))
+    edge, other = await mesh.start("edge", "other")
+    await edge.publish(LITRES, 1, until="broker")
+    with mesh.disconnect(edge):
+        for number in range(8):
+            await other.publish(FAULTS.of("other"), 0)
+            await edge.publish(LITRES, 1)
+            if number == 2:
+                await edge.publish(FAULTS.of("edge"), 7)
+            await mesh.advance(3)
+    await mesh.advance(20)
+    assert list((await office.history(RESULTS)).values) == [7, 7, 7]
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+async def test_a_successor_closes_the_gap_of_a_retirement_as_far_as_it_replays(
+    simulated_mesh: SimulatedMesh, has_log: bool
+) -> None:
+    mesh = simulated_mesh
+    logger = SimulatedSource()
+
+    async def edge_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.source("logger", logger.connector(replays=True), into=LITRES, max_age="1s")
+
+    office = await start_office(
+        mesh, lambda pipe: pipe.key_by(lambda _: "all").window(width="1h", aggregate=mf.sum_())
+    )
+    _, other = await mesh.start(edge_app, "other")
+    await other.publish(FLEET.of("other"), 100)
+    logger.send(1, time=time.time_ns())
+    await mesh.advance(3)
+    mesh.kill("edge")
+    logger.send(2, time=time.time_ns())
+    await mesh.advance(3)
+    logger = logger if has_log else SimulatedSource()
+    await mesh.replace("edge")
+    logger.send(4, time=time.time_ns())
+    await mesh.advance(20)
+    await mesh.skip("1h")
+    assert await finals(office) == [(107, False) if has_log else (105, True)]
+
+
 async def test_a_rejected_route_stops_no_other_backlog(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")

@@ -75,15 +75,10 @@ class SourceOrigins:
         if readings.missing:
             self.gaps.add("source", None, now_ns)
 
-    def record_replay(self, readings: Readings) -> None:
-        """Record the first readings on a node that replaces a retired one."""
+    def record_replay(self, since_ns: int | None) -> None:
+        """Record from which time the source reads again what a retired node with its name had read."""
         if self.writer.has_positions and self._share.reporter.is_only_writer(self.writer.source):
-            # The first time of each origin. From the last of them on, all are complete.
-            starts = {
-                reading.partition or str(reading.key): own_time_ns(reading)
-                for reading in reversed(readings.items)
-            }
-            self._replayed_ns = max(filter(None, starts.values()), default=None)
+            self._replayed_ns = since_ns
 
     def record(self, reading: Reading, seq: int, time_ns: int | None, offset: bytes) -> None:
         """Record that a reading has become the event with a number. `offset` is `SourceRepeats.digest`."""
@@ -148,12 +143,12 @@ class SourceOrigins:
         is_behind = self._share.pending and (self._has_late_origin or self._progress.is_behind)
         begins_backlog = is_behind and not writer.is_stamped and writer.source not in self._catching_up
         self._has_late_origin = False
-        if begins_backlog or self.gaps or self._replayed_ns:
+        if begins_backlog or self.gaps or self._replayed_ns is not None:
             report = Report()
             if begins_backlog:
                 self._catching_up.add(writer.source)
                 report.backlog(self._now_ns, writer.source)
-            if self._replayed_ns:
+            if self._replayed_ns is not None:
                 report.replayed(self._replayed_ns)
                 self._replayed_ns = None
             self.gaps.move_to(report, writer.source)

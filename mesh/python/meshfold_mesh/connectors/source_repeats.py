@@ -14,6 +14,7 @@ from meshfold_mesh.connectors.source_gaps import SourceGaps
 from meshfold_mesh.connectors.source_origins import own_time_ns
 from meshfold_mesh.log.earlier_runs import EarlierRuns
 from meshfold_mesh.log.history.stored_events import digest_of
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
 
 __all__ = ("SourceRepeats",)
 
@@ -59,6 +60,19 @@ class SourceRepeats:
     def record_caught_up(self, now_ns: int) -> None:
         """Record that the source has read all that there is."""
         self.caught_up_ns = now_ns
+
+    def replay_start(self, readings: Readings) -> int | None:
+        """Given its first readings, return from when it has all that a predecessor had not stored."""
+        if not self._earlier.replaced_ns:
+            return None
+        stored = self._earlier.stored
+        firsts = {reading.partition or str(reading.key): reading for reading in reversed(readings.items)}
+        starts = [
+            ALL_TIMES if stored is not None and stored.has_time(reading.key, time_ns) else time_ns
+            for reading in firsts.values()
+            if (time_ns := own_time_ns(reading)) is not None
+        ]
+        return max(starts, default=None)
 
     def is_repeat(self, reading: Reading, time_ns: int | None, now_ns: int) -> bool:
         """Set `digest`, and return whether the next reading is stored."""

@@ -94,7 +94,6 @@ class SourceStore:
         self._origins = SourceOrigins(options, self.share, progress)
         self._repeats = None if earlier is None else SourceRepeats(options.name, earlier, self._origins.gaps)
         self._origins.writer.replays = earlier is not None
-        self._is_successor = earlier is not None and earlier.replaced_ns > 0
         # After a crash, a row that was sent and not written would look like one that a restore has lost.
         self.share.outbox.send_early = False
         self.number = self._origins.writer.source
@@ -222,8 +221,8 @@ class SourceStore:
         now_s = asyncio.get_running_loop().time()
         changes: list[QualityChange] = []
         self._origins.begin(readings, now_ns)
-        if self._is_successor and not self._saved.has_read:
-            self._origins.record_replay(readings)
+        if self._repeats is not None and not self._saved.has_read:
+            self._origins.record_replay(self._repeats.replay_start(readings))
         if readings.missing:
             changes += self.qualities.lose_all(readings.missing, self.read_ns or now_ns)
         if None in self.qualities.not_good and any(item.key is not None for item in readings.items):

@@ -34,3 +34,6 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     gaps: tuple[UnfilledGap, ...] = ()
     #: the cause of a gap before its next frame, if the reader has passed events without returning them
     skipped: str = ""
+    #: the name of `writer`, and from which event time a successor with that name replays its events
+    name: str = ""
+    replayed_ns: int | None = None

@@ -54,9 +54,13 @@ class StoredEvents:
         """Return whether a final result has this id."""
         return self.has_offset(digest_of("result", key, result_id))
 
+    def has_time(self, key: FullKey, time_ns: int) -> bool:
+        """Return whether an event has this key and time."""
+        return self.has_offset(digest_of("time", key, time_ns))
+
     def may_have(self, key: FullKey, time_ns: int) -> bool:
         """Return whether an event with this key and time may have been stored."""
-        return time_ns <= self.unknown_until_ns or self.has_offset(digest_of("time", key, time_ns))
+        return time_ns <= self.unknown_until_ns or self.has_time(key, time_ns)
 
     async def load(self, scanner: Scanner) -> None:
         """Read the route. It raises the errors of `Node.history`."""

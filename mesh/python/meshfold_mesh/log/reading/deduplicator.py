@@ -208,7 +208,8 @@ class Deduplicator:
                 return self.gaps.retirement(report, meta)
             if sender == self.own_tag and (is_announcement(header) or self._is_copy(report)):
                 return None
-            return self.gaps.check(report, envelope.position, writer)
+            report = self.gaps.with_replay(report, opened.sender.name, producer_id)
+            return self.gaps.check(report, envelope.position, writer, opened.sender.name)
         if producer_id is not None:
             times = self.offset.touch(route.addr.tag + TIMES + sender)
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
@@ -234,7 +235,7 @@ class Deduplicator:
             late=last < highest,
             is_recovered=last < highest and last not in self._unfinished.get(source, ()),
         )
-        batch = self.gaps.check(batch, envelope.position, writer)
+        batch = self.gaps.check(batch, envelope.position, writer, opened.sender.name)
         # A reader that began in the middle does not want the earlier events, even if they are stored again.
         seen.add(1 if self.offset.since_ns and not highest else first, last)
         seen.entry_seq = entry.seq

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, ProducerId
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.position import CLOCK_SKEW_NS, NO_INCARNATION, ProducerPosition
 from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE
 from meshfold_mesh.protocol.store import RouteState
-from meshfold_native import Gap, Report
+from meshfold_native import Gap, Report, replayed_since
 
 __all__ = ("REFILL_NS", "GapDetector")
 
@@ -34,6 +34,7 @@ GAPS_MAX: Final = 16
 ENDS_MAX: Final = 64
 #: A producer that has been writing for this long has a position on its disk, even if it is killed.
 SYNCED_MS: Final = 5000
+SUCCESSORS_MAX: Final = 4096
 
 _UNKNOWN: Final = ProducerState()
 #: An incarnation and a sequence number.
@@ -42,6 +43,12 @@ _Event = tuple[bytes, int]
 
 def _gap(known: UnfilledGap, *, is_filled: bool = False) -> Gap:
     return Gap(known.cause, None, known.until_ns, id=known.hlc, is_filled=is_filled)
+
+
+def _retired(state: ProducerState, time_ns: int) -> bytes:
+    report = Report().retired(time_ns)
+    # The voters may store a retirement after the first report of the successor.
+    return (report if state.replayed_ns is None else report.replayed(state.replayed_ns)).encode()
 
 
 def _is_awaited(gaps: tuple[UnfilledGap, ...]) -> bool:
@@ -59,11 +66,14 @@ class GapDetector:
         self.route_state: Callable[[str], RouteState | None] = lambda _: None
         #: whether the current frame has overtaken earlier ones on a link
         self.has_overtaken = False
+        #: the producers whose predecessors were looked up, which takes a pass over all
+        self._successors: set[bytes] = set()
 
-    def check(self, batch: Batch, position: ProducerPosition | None, writer: bytes) -> Batch:
+    def check(self, batch: Batch, position: ProducerPosition | None, writer: bytes, signer: str) -> Batch:
         """Return a new batch or a report with its gaps. Call it before its numbers are added to the offset.
 
         :param writer: see `ProducerState`
+        :param signer: the name of that node
         """
         offset = self._offset
         name = batch.route.addr.tag + batch.producer
@@ -74,7 +84,7 @@ class GapDetector:
         if not batch.count and (position is None or batch.hlc <= before.hlc):
             # It states no position, or is a repetition.
             if before is _UNKNOWN and self.keeps_states:
-                offset.set_producer(name, ProducerState(writer))
+                offset.set_producer(name, ProducerState(writer, name=signer))
             return batch
         gaps = before.gaps
         is_late = False
@@ -88,7 +98,7 @@ class GapDetector:
             after = replace(before, gaps=gaps)
         else:
             last = (batch.incarnation, batch.last_seq) if batch.count else previous
-            after = ProducerState(writer, *last, batch.hlc, batch.stored_ns, gaps)
+            after = ProducerState(writer, *last, batch.hlc, batch.stored_ns, gaps, name=signer)
         offset.set_producer(name, after)
         return replace(batch, states=(before, after))
 
@@ -172,6 +182,27 @@ class GapDetector:
         state = self._offset.producers.get(name) or ProducerState(name[8:])
         self._offset.set_producer(name, replace(state, skipped=cause))
 
+    def with_replay(self, report: Batch, signer: str, producer_id: ProducerId | None) -> Batch:
+        """If a report says that its producer replays, apply that to those of earlier nodes with its name."""
+        name = report.route.addr.tag + report.producer
+        if (
+            not self.keeps_states
+            or name in self._successors
+            or (since_ns := replayed_since(report.meta)) is None
+        ):
+            return report
+        if len(self._successors) >= SUCCESSORS_MAX:
+            self._successors.clear()
+        self._successors.add(name)
+        reports = list(report.reports)
+        for other, state in list(self._offset.producers.items()):
+            if state.name == signer and state.writer not in (b"", report.sender):
+                producer = state.writer if producer_id is None else producer_id.producer(state.writer)
+                if other == name[:8] + producer:
+                    self._offset.set_producer(other, replace(state, replayed_ns=since_ns))
+                    reports.append((producer, Report().replayed(since_ns).encode()))
+        return replace(report, reports=tuple(reports))
+
     def retirement(self, batch: Batch, content: bytes) -> Batch:
         """Return a report that ends the producers of the writers that the voters have named.
 
@@ -180,7 +211,7 @@ class GapDetector:
         times_ns = RETIREMENTS.decode_untrusted(content).times_ns
         tag = batch.route.addr.tag
         reports = [
-            (name[8:], Report().retired(time_ns).encode())
+            (name[8:], _retired(state, time_ns))
             for name, state in self._offset.producers.items()
             if name[:8] == tag and (time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer))
         ]
