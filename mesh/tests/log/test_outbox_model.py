@@ -390,7 +390,16 @@ async def test_sent_rows_stay_sent_if_early_sending_ends_while_the_node_is_offli
     outbox.send_early = False
     log = Mock()
     log.current_keys.epochs.return_value = ()
-    await OutboxSender(log, ROUTE, b"", outbox, Mock(), Mock(), None)._send()
+    await OutboxSender(
+        log=log,
+        route=ROUTE,
+        writer=b"",
+        outbox=outbox,
+        declare=Mock(),
+        evict=Mock(),
+        indexer=None,
+        announcements=None,
+    )._send()
     await model.store.close()
     assert outbox.sent == 1
 

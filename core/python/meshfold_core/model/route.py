@@ -366,7 +366,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     :param max_age: how old an event with its own `time` is at most when it is published, such as `"30s"`.
         Windows and timers then follow the producer's clock by that much, also while it is quiet. An older
         event is still stored, but may be late. By default only later events close windows, and timers fire
-        early. With `"unbounded"`, timers wait for later events, too. Only the producer needs this option
+        early. With `"unbounded"`, timers wait for later events, too
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`

@@ -19,6 +19,8 @@ __all__ = ("BACKLOG_READINGS", "ReadProgress")
 BACKLOG_READINGS: Final = 500
 #: A read that waits for this many seconds shows that a backlog has ended.
 PAUSE_S: Final = 3.0
+#: So do this many seconds of small reads.
+STEADY_S: Final = 30.0
 
 
 class ReadProgress:
@@ -36,12 +38,15 @@ class ReadProgress:
         self._held: bool | None = None
         #: when the last read returned that was saved and has left nothing behind
         self._drained_s: float | None = None
+        #: when it has connected, or was last behind
+        self._behind_s = 0.0
         self.is_behind = True
 
     def connected(self) -> None:
         """Record that the source is open."""
         self._disconnected_s = None
         self._connected_ns = SystemClock.wall_ns()
+        self._behind_s = self._now()
         self.is_behind = True
 
     def disconnected(self) -> None:
@@ -66,7 +71,9 @@ class ReadProgress:
         elif count:
             is_old = self._source.replays and newest_ns is not None and newest_ns < self._connected_ns
             self.is_behind = is_old or (self._source.replays and count >= BACKLOG_READINGS)
-        if not self.is_behind:
+        if self.is_behind:
+            self._behind_s = self._returned_s
+        else:
             self._drained_s = self._returned_s
 
     def lag_s(self) -> float | None:
@@ -80,14 +87,14 @@ class ReadProgress:
         return None if self._drained_s is None else now_s - self._drained_s
 
     @property
-    def says_drained(self) -> bool:
-        """Whether the source itself has said that its last read has left nothing behind."""
-        return self._held is False
-
-    @property
-    def has_paused(self) -> bool:
-        """Whether it has been idle for so long that no backlog can be left."""
-        return self.is_idle and self._now() >= (self._reading_s or 0) + PAUSE_S
+    def has_ended_replay(self) -> bool:
+        """Whether no backlog can be left, even one of readings that have no time to show their age."""
+        now_s = self._now()
+        if self._reading_s is not None:
+            return self.is_idle and now_s >= self._reading_s + PAUSE_S
+        return self._drained_s == self._returned_s and (
+            self._held is False or now_s >= self._behind_s + STEADY_S
+        )
 
     @property
     def is_idle(self) -> bool:

@@ -155,7 +155,7 @@ class SourceStore:
 
     async def end_backlog(self) -> None:
         """State that the source has caught up, if a pause shows that."""
-        if self._repeats is not None and self._progress.has_paused:
+        if self._repeats is not None and self._progress.has_ended_replay:
             self._repeats.record_caught_up(SystemClock.wall_ns())
         if self._origins.has_caught_up and self._closed_share() is None:
             await self._submit(None, ())
@@ -234,7 +234,7 @@ class SourceStore:
                 changes.append(change)
         self._origins.end()
         offset = self.offset if readings.offset is None else readings.offset
-        if self._repeats is not None and self._progress.says_drained:
+        if self._repeats is not None and self._progress.has_ended_replay:
             self._repeats.record_caught_up(now_ns)
         self._saved = _SavedSource(
             offset,

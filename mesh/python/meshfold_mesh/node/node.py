@@ -364,8 +364,8 @@ class Node:
         Unlike `publish`, it bypasses the local graph. The events reach only readers of the store. They get
         parents, taints and labels as in `publish`. An empty batch only declares the route.
 
-        If any event has a `time`, the batch belongs to the origin of its `producer`, or else of its
-        `principal` or of this node, and windows wait for that origin. Otherwise it holds no result back.
+        If any event has a `time`, each device in the batch is an origin of its `producer`, or else of its
+        `principal` or of this node, and windows wait for it. Otherwise it holds no result back.
 
         :param records: up to 4,096 pairs of a value and its options, which are those of `Graph.publish`
         :param producer: an id that this node uses for no other events on this route, such as a new UUID

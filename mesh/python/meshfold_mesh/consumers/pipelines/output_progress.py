@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from meshfold_core.durations import to_seconds
 from meshfold_core.graph import Graph
-from meshfold_core.model.route import Route
+from meshfold_core.model.route import UNBOUNDED_NS, Route, max_age_ns
 from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA
@@ -51,7 +51,8 @@ def _stages_hash(route: Route[Any], operators: Sequence[OperatorInfo]) -> int:
 
 
 class _Output:
-    def __init__(self, graph: Graph, route: Route[Any], stages: int, seed: bytes) -> None:
+    def __init__(self, graph: Graph, route: Route[Any], stages: int, seed: bytes, age_ns: int) -> None:
+        self._age_ns = age_ns
         self.route = route
         self.announcer = install_announcer(graph, route, stages, zlib.crc32(seed, stages) % 0xFFFF + 1)
         self.linger_s = to_seconds(route.linger or 0, "linger")
@@ -64,7 +65,7 @@ class _Output:
     @property
     def pause_ns(self) -> float:
         """The minimum time from its last report to the next one that is not urgent."""
-        quiet_s = max(0.0, self.reported_ns - self.result_ns) / 1e9
+        quiet_s = max(0.0, self.reported_ns - self.result_ns - self._age_ns) / 1e9
         reports = min(quiet_s, self._retention.age_s or math.inf) / INTERVAL_S
         longest_s = SPARSE_S_MAX if fills_route(reports, self._retention) else INTERVAL_S
         return min(QUIET_SHARE * quiet_s, longest_s) * 1e9
@@ -83,8 +84,11 @@ class OutputProgress:
         self._graph = graph
         self._siblings = siblings
         operators = graph.operators()
+        # The timers of readers begin to run only when a result has reached the maximum age of its input.
+        ages = (max_age_ns(port.route.max_age) for info in operators for port in info.inputs)
+        age_ns = max((age for age in ages if age and age != UNBOUNDED_NS), default=0)
         self._outputs = [
-            _Output(graph, route, _stages_hash(route, operators), epoch_seed) for route in routes
+            _Output(graph, route, _stages_hash(route, operators), epoch_seed, age_ns) for route in routes
         ]
         self._is_awaited = False
 
