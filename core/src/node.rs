@@ -173,6 +173,8 @@ pub struct Node {
     pub boundary: bool,
     /// Whether it is the boundary of a cycle, in which progress would never stop.
     pub(crate) blocks_progress: bool,
+    /// How often the readers of its results want to hear of progress.
+    sink_beat: Option<Beat>,
     /// Whether nothing else may publish on the sink.
     pub exclusive: bool,
     /// Number of items that failed.
@@ -322,6 +324,7 @@ impl Node {
             sides,
             boundary,
             blocks_progress: false,
+            sink_beat: None,
             exclusive: spec.exclusive,
             failed: 0,
             emitted: 0,
@@ -373,6 +376,7 @@ impl Node {
             Sink::Route(route) => (beat_of(route).filter(|_| !self.blocks_progress), true),
             Sink::Host => (None, false),
         };
+        self.sink_beat = beat;
         // Other stages may be added and removed without a loss of state.
         let mut number = 0_u8;
         for stage in self.stages.iter_mut().rev() {
@@ -409,7 +413,7 @@ impl Node {
 
     /// Return how often an input wants to hear of progress.
     pub(crate) fn beat_at(&self, stage: usize, port: usize) -> Option<Beat> {
-        self.stages.get(stage)?.beat_at(port)
+        (self.stages.get(stage)).map_or(self.sink_beat, |stage| stage.beat_at(port))
     }
 
     /// Whether the node is an actor that consists of one callback.

@@ -79,8 +79,6 @@ pub(super) struct State {
     day: WallClockMonitor,
     /// The longest wait of any writer, ns.
     pub(super) wait_max: i64,
-    /// The latest `News::Stored`.
-    stored_until: i64,
     /// The longest time from an item to a timer that a function has set for it, ns.
     pub(super) timer_delay: i64,
     /// Whether it has had a key that any origin may write.
@@ -109,7 +107,6 @@ impl Default for State {
             has_shared_keys: false,
             has_given_up: false,
             timer_delay: 0,
-            stored_until: 0,
             has_unfinished_gaps: false,
         }
     }
@@ -414,6 +411,9 @@ impl Watermarks {
                 let is_plausible = self.origins.get_mut(&number).is_some_and(|known| {
                     known.is_derived |= is_derived;
                     known.set_root(root);
+                    if known.is_merged() {
+                        known.renewed_at = origins::minute_of(out.storage_time());
+                    }
                     // The time of a report or of a stage jumps ahead after an outage.
                     let is_past = time <= arrival && (is_derived || !origin.is_local());
                     let admits = |max| is_past || known.ahead.admits(max, time, arrival);

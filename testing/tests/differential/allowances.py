@@ -158,6 +158,8 @@ def due_s(plan: Plan, device: str | None, time_s: float) -> float:
     passed_s += sum(
         stage.out_of_orderness_s + stage.grace_s + stage.span * (stage.kind in paced) for stage in stages
     )
+    # A window passes its progress on only at its ends.
+    passed_s += sum(delay_s(stage) for stage in waiting[:-1] if stage.kind in TIME_WINDOWS)
     last_s = max((own.at_s for own in _readings(plan, device) if own.at_s <= time_s), default=0)
     at_s = 2 * passed_s - last_s + _MARGIN_S
     begin_s, end_s = _outage(plan, device)

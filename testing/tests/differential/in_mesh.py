@@ -65,7 +65,7 @@ def _rules(plan: Plan) -> str:
     return f"""
         roles.device.publishes = ["shared/meter/>"]
         {offline_max}
-        roles.worker.reads = ["*/meter/*", "*/meter/*@*", "shared/results/*@*"]
+        roles.worker.reads = ["*/meter/*", "*/meter/*@*", "shared/results/*", "shared/results/*@*"]
         roles.worker.reads_since = 2020-01-01
         roles.worker.publishes = ["shared/results/*"]
         roles.worker.runs = ["*"]

@@ -311,7 +311,8 @@ class _Draw:
             frame=tuple(frame),
             body=tuple(body),
             horizon_s=end_s + delays_s + 1,
-            close_s=close_s,
+            # No origin ends for nine days after a rewind upstream.
+            close_s=close_s + 2 * _IDLE_S * (self.with_rewinds and close_s > end_s + _IDLE_S),
             rewinds=tuple(self._rewinds(consumers, close_s, int(start.timestamp())))
             if self.with_rewinds
             else (),

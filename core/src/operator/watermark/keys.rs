@@ -180,7 +180,10 @@ impl Watermarks {
         }
         let of_input = |port: usize| match slowest[port] {
             Some((_, watermark, number)) => (watermark, number),
-            None => (self.state.inputs[port].watermark, port as u64),
+            // In a join, an origin that has only been announced may still write the key, however far the others are.
+            None => (self.slowest[port].first().copied())
+                .filter(|(_, number)| self.clock.ports > 1 && self.watermark_of(*number) == UNKNOWN)
+                .unwrap_or((self.state.inputs[port].watermark, port as u64)),
         };
         let least = (0..self.clock.ports).map(of_input).min();
         least.unwrap_or((UNKNOWN, 0))

@@ -36,6 +36,8 @@ pub(super) struct OriginTime {
     pub(super) advanced_at: i64,
     /// The one in which it last sent something.
     heard_at: i64,
+    /// For a merged origin, the one in which its stage has last named it. Otherwise 0.
+    pub(super) renewed_at: i64,
     /// `Origin::published` of its last item, and about the greatest age of its recent ones, ns.
     pub(super) published: i64,
     pub(super) age: Option<i64>,
@@ -63,6 +65,11 @@ impl OriginTime {
     /// Whether an earlier stage passes it on, and ends it.
     pub(super) fn is_relayed(&self) -> bool {
         self.is_derived || self.epoch != 0
+    }
+
+    /// Whether it may be the merged origin of an earlier stage, which decides for how long that stands still.
+    pub(super) fn is_merged(&self) -> bool {
+        self.is_derived && self.id.source == 0
     }
 
     /// Return for how long it counts without advancing. An earlier stage may wait for it, and then for its writer.
@@ -154,6 +161,7 @@ impl Watermarks {
             watermark: UNKNOWN,
             advanced_at: minute_of(out.storage_time()),
             heard_at: UNKNOWN,
+            renewed_at: 0,
             published: 0,
             age: None,
             paused: is_paused.then_some(UNKNOWN),
@@ -291,8 +299,8 @@ impl Watermarks {
             *reached = time.max(*reached);
             return;
         }
-        let (before, watermark) = (known.watermark, time.saturating_sub(self.clock.behind));
-        if watermark <= before {
+        let watermark = time.saturating_sub(self.clock.behind);
+        if watermark <= known.watermark {
             return;
         }
         (known.watermark, known.advanced_at) = (watermark, minute_of(out.storage_time()));
@@ -302,7 +310,7 @@ impl Watermarks {
         let horizon = input.newest.saturating_sub(WAIT_MAX);
         let is_used = input.is_used;
         if known.indexed.is_none() {
-            self.advance_stale(number, before, out);
+            self.advance_stale(number, out);
         }
         if let Some(&(least, slowest)) = self.slowest[port].first()
             && ((is_used && slowest == number) || least < horizon)
@@ -317,9 +325,9 @@ impl Watermarks {
         }
     }
 
-    /// Let a stale origin that has advanced from a watermark count again. If it is still behind, its writer has a gap.
+    /// Let a stale origin that has advanced count again. If it is still behind, its writer has a gap.
     #[cold]
-    fn advance_stale(&mut self, number: u64, before: i64, out: &mut Out) {
+    fn advance_stale(&mut self, number: u64, out: &mut Out) {
         let is_stale = self
             .origins
             .get(&number)
@@ -337,7 +345,14 @@ impl Watermarks {
             }
         } else if !known.id.is_local() {
             known.is_behind = true;
-            self.add_own_gap(writer, Cause::Behind, before.saturating_add(1), OPEN, out);
+            // Its events for the results that are final already are late.
+            let input = self.state.inputs[writer.0];
+            let open = if input.is_used {
+                input.watermark
+            } else {
+                input.newest
+            };
+            self.add_own_gap(writer, Cause::Behind, open.saturating_add(1), OPEN, out);
         }
     }
 

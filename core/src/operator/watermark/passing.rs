@@ -68,6 +68,11 @@ impl Watermarks {
             return origin.clone();
         }
         let (watermark, slowest) = self.slowest_of(writers);
+        let slowest = if writers.contains(&slowest) {
+            slowest
+        } else {
+            0
+        };
         // The pairs of a join all have the origin of its first input.
         let is_left = |own: &&u64| self.origins.get(own).is_none_or(|known| known.port == 0);
         let left = writers.iter().find(is_left).copied();
@@ -210,6 +215,19 @@ impl Watermarks {
             (0..self.clock.ports).for_each(|port| self.use_input(port));
             let news = self.news(UNKNOWN, Tag::default(), true);
             self.tell(self.merged_id(), news, out);
+        }
+    }
+
+    /// Tell the later stages that the merged origins still count. An announcer repeats its own in each report.
+    pub(super) fn renew_merged(&self, out: &mut Out) {
+        let passed = self
+            .origins
+            .range(..)
+            .filter(|(_, it)| it.is_merged() && it.told.is_some());
+        let passed = passed.map(|(_, known)| self.output_id(known.port, known.id));
+        let all = passed.chain(self.merged_told().map(|_| self.merged_id()));
+        for id in all.take_while(|_| self.stage != 0) {
+            self.tell(id, self.news(UNKNOWN, Tag::default(), true), out);
         }
     }
 

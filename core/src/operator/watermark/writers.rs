@@ -126,10 +126,7 @@ impl Watermarks {
                 };
                 let (wait, stated_at) = known.wait;
                 match news {
-                    News::Stored(until) => {
-                        known.stored_until = until;
-                        self.state.stored_until = self.state.stored_until.max(until);
-                    }
+                    News::Stored(until) => known.stored_until = until,
                     News::Waits(ns) if ns >= wait || now.saturating_sub(stated_at) > wait => {
                         known.wait = (ns, now);
                         self.state.wait_max = self.state.wait_max.max(ns);
@@ -316,14 +313,7 @@ impl Watermarks {
     /// Return for how long a writer is waited for, when it was last heard, and whether earlier events are still to come.
     fn standing(&self, (port, writer): Writer, now: i64) -> (i64, i64, bool) {
         if writer.is_local() || writer.producer == STORE {
-            // A replay may hold the merged origin of an earlier stage back until its end.
-            let is_replay = self.state.stored_until > 0
-                && now < self.state.stored_until.saturating_add(WAIT_MAX);
-            return (
-                self.state.wait_max,
-                now,
-                writer.producer == STORE || is_replay,
-            );
+            return (self.state.wait_max, now, writer.producer == STORE);
         }
         let of = |writer| {
             self.writers
@@ -353,9 +343,7 @@ impl Watermarks {
         } else {
             newest.min(heard_at)
         };
-        // An earlier stage decides which origins its merged origin waits for.
-        let is_merged = known.is_derived && known.id.source == 0;
-        !(is_pending || is_merged || self.keeps_origins || known.id == OriginId::default())
+        !(is_pending || known.is_merged() || self.keeps_origins || known.id == OriginId::default())
             && known.watermark < until.saturating_sub(known.idle_max(wait))
     }
 
@@ -385,7 +373,8 @@ impl Watermarks {
             let mut has_idle = false;
             next = next.min(ends_at);
             for (number, known) in self.origins_of(writer) {
-                match known.advanced_at.saturating_add(known.idle_max(wait)) {
+                match (known.advanced_at.max(known.renewed_at)).saturating_add(known.idle_max(wait))
+                {
                     at if at > now => next = next.min(at),
                     at if at <= heard_at && !is_pending => idle.push(number),
                     _ => has_idle = true,
@@ -416,5 +405,6 @@ impl Watermarks {
         }
         self.forget_passed_gaps(out);
         self.end(&idle);
+        self.renew_merged(out);
     }
 }

@@ -126,7 +126,7 @@ class GraphRunner(TaskRunner):
 
     def lookahead_ns(self) -> int:
         """See `TaskRunner.lookahead_ns`."""
-        return lookahead_ns(self._state.graph)
+        return lookahead_ns(self.graph)
 
     def is_retrying(self) -> bool:
         """See `TaskRunner.is_retrying`."""
