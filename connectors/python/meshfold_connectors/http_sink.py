@@ -11,7 +11,7 @@ from urllib.parse import quote
 import httpx
 
 from meshfold_connectors.http_client import HttpClient, HttpLogin, http_endpoint, url_of
-from meshfold_connectors.messages import has_placeholder, json_of, name_for, payload_of
+from meshfold_connectors.messages import has_placeholder, json_of, name_for, partial_headers, payload_of
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.trace_headers import trace_headers
 from meshfold_core.errors import ConfigError, Rejected
@@ -137,7 +137,12 @@ class HttpSink:
     async def _send(self, events: list[Event[Any]]) -> None:
         ids = [event.id for event in events]
         key = ids[0] if self._format == "single" else hashlib.sha256(" ".join(ids).encode()).hexdigest()
-        headers = {"Content-Type": self._content_type, "Idempotency-Key": key, **trace_headers(*events)}
+        headers = {
+            "Content-Type": self._content_type,
+            "Idempotency-Key": key,
+            **trace_headers(*events),
+            **partial_headers(*events),
+        }
         url = name_for(self._url, events[0], "", escape=_escape)
         body = self._body(events)
         self._unanswered = ids

@@ -13,7 +13,8 @@ import msgspec
 from meshfold_core.errors import Rejected
 from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import ResultKey, result_key
+from meshfold_core.model.registry import Taint
+from meshfold_core.model.results import ResultKey, is_partial, result_key
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_shape import Shape
 
@@ -109,13 +110,21 @@ class PointEncoder:
         fields = {
             escaped(self.renamed.get(name, name)): self._field(name, value) for name, value in values.items()
         }
-        if fields and event.result_id is not None:
-            # As a tag, it would give the final result a point of its own.
-            name = self._provisional_field
+        if fields:
+            self._add_flags(event, fields)
+        return Point(series, event.time, fields)
+
+    def _add_flags(self, event: Event[Any], fields: dict[str, str]) -> None:
+        flags = {} if event.result_id is None else {self._provisional_field: event.provisional}
+        # A later update or a rewind has to overwrite the field.
+        if flags or is_partial(event) or Taint.STATE_RECOMPUTED in event.taints:
+            flags["state_partial"] = is_partial(event)
+        # As tags, they would give the final result a point of its own.
+        for flag, is_set in flags.items():
+            name = flag
             while name in fields or name in self._tag_fields:
                 name = f"event_{name}"
-            fields[name] = "true" if event.provisional else "false"
-        return Point(series, event.time, fields)
+            fields[name] = "true" if is_set else "false"
 
     def _field(self, name: str, value: object) -> str:
         if isinstance(value, float):

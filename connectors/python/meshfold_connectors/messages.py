@@ -10,8 +10,9 @@ import msgspec
 
 from meshfold_core.errors import Rejected
 from meshfold_core.model.event import Event
+from meshfold_core.model.results import is_partial
 
-__all__ = ("envelope_of", "has_placeholder", "json_of", "name_for", "payload_of")
+__all__ = ("envelope_of", "has_placeholder", "json_of", "name_for", "partial_headers", "payload_of")
 
 _JSON_SCALARS: Final = ("float", "int", "bool")
 _PLACEHOLDER: Final = re.compile(r"\{(device|key)\}")
@@ -41,14 +42,21 @@ def json_of(event: Event[Any], *, envelope: bool) -> bytes:
 
 
 def envelope_of(event: Event[Any]) -> bytes:
-    """Return a JSON object with the `id`, `device`, `key`, `time` in ns and `value` of an event."""
+    """Return a JSON object with the `id`, `device`, `key`, `time` in ns and `value` of an event.
+
+    That of an incomplete one also has `state_partial`.
+    """
     schema = event.route.schema
     value: object = None
     if event.payload is not None:
         value = msgspec.json.decode(event.payload) if schema.kind == "json" else schema.plain(event.value)
-    return msgspec.json.encode(
-        {"id": event.id, "device": event.device, "key": event.key, "time": event.time, "value": value}
-    )
+    envelope = {"id": event.id, "device": event.device, "key": event.key, "time": event.time, "value": value}
+    return msgspec.json.encode({**envelope, "state_partial": True} if is_partial(event) else envelope)
+
+
+def partial_headers(*events: Event[Any]) -> dict[str, str]:
+    """Return the header of a message in which any event is incomplete."""
+    return {"meshfold-state-partial": "true"} if any(map(is_partial, events)) else {}
 
 
 def has_placeholder(template: str) -> bool:

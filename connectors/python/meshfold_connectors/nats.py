@@ -21,7 +21,7 @@ from nats.js.errors import APIError, NoStreamResponseError
 
 from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import name_for, payload_of
+from meshfold_connectors.messages import name_for, partial_headers, payload_of
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.trace_headers import trace_headers
@@ -353,7 +353,7 @@ class NatsSink:
         """
         subject = name_for(self._subject, event, " *>")
         message_id = f"{event.id}-{hashlib.sha256(subject.encode()).hexdigest()[:16]}"
-        headers = {"Nats-Msg-Id": message_id, **trace_headers(event)}
+        headers = {"Nats-Msg-Id": message_id, **trace_headers(event), **partial_headers(event)}
         return subject, payload_of(event, envelope=self._envelope), headers
 
     async def close(self) -> None:

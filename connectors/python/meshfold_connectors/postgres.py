@@ -21,8 +21,7 @@ from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
-from meshfold_core.model.registry import Taint
-from meshfold_core.model.results import last_updates
+from meshfold_core.model.results import is_partial, last_updates
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.schema.codec import finite
 
@@ -272,7 +271,7 @@ class Postgres:
         )
         if has_results and not self._has_results:
             await self._use_columns(self._columns, with_results=True)
-        if self._partial_column not in self._columns and any(map(_is_partial, events)):
+        if self._partial_column not in self._columns and any(map(is_partial, events)):
             columns = self._columns | {self._partial_column: FLAG_COLUMN}
             await self._use_columns(columns, with_results=self._has_results)
         try:
@@ -402,7 +401,7 @@ class Postgres:
                         zip(self._result_columns, (signed(event.result_id), event.provisional), strict=True)
                     )
                 if has_partial:
-                    row[self._partial_column] = _is_partial(event)
+                    row[self._partial_column] = is_partial(event)
                 rows.append(row)
         return rows
 
@@ -411,10 +410,6 @@ class Postgres:
         if self._connection is not None:
             self._connection.terminate()
         self._connection = None
-
-
-def _is_partial(event: Event[Any]) -> bool:
-    return Taint.STATE_PARTIAL in event.taints
 
 
 def _time_of(time_ns: int) -> datetime:

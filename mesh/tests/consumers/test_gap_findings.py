@@ -83,6 +83,12 @@ async def test_a_dead_letter_taints_its_own_result_behind_a_route(
     await plant.mesh.skip("70m")
     assert len(await findings(plant)) == (0 if is_redriven else 1)
     assert await results(plant) == {"a": 501 if is_redriven else "tainted", "b": 2}
+    past = await plant.source.history(RESULTS, key="a")
+    assert [(gap.reason, gap.key) for gap in past.gaps] == ([] if is_redriven else [("dead_letter", "a")])
+    assert not (await plant.source.history(RESULTS, key="b")).gaps
+    assert past.to_arrow()["state_partial"].to_pylist() == [not is_redriven]
+    why = await plant.mesh.command(f"why {past[0].id}")
+    assert ("an event became a dead letter (key 'a', producer 'source')" in why.out) != is_redriven
 
 
 @pytest.mark.parametrize(

@@ -217,6 +217,9 @@ class _Draw:
         self.has_keys = self.layout != "fleet" or dice.random() < 0.7
         self.disorder_s = dice.choice((0, 0, 0, 3))
         clocks = ["right", "right", "behind", "ahead", "wrong date"]
+        if self.layout == "source" and not self.is_large:
+            # A source rejects times in the future, which the loss `reject` stands for.
+            del clocks[3:]
         clocks += ["stamped"] * (0 if self.layout == "source" else 4)
         devices = range(1, dice.randint(2, 4 if self.is_large else 3) + 1)
         self.clocks = {f"truck-{number}": dice.choice(clocks) for number in devices}

@@ -8,13 +8,47 @@ from typing import Final, Literal
 
 __all__ = ("Gap", "GapReason", "time_text")
 
-GapReason = Literal["expired", "lost", "no_key", "schema"]
+GapReason = Literal[
+    "expired",
+    "lost",
+    "no_key",
+    "schema",
+    "before_start",
+    "input_lost",
+    "dead_letter",
+    "dropped",
+    "late",
+    "state_limit",
+    "tainted",
+    "source",
+    "clock_step",
+    "repeat",
+    "offline",
+    "behind",
+    "retired",
+]
 
 _WHY: Final[dict[GapReason, str]] = {
     "expired": "have expired",
     "lost": "are missing in the store",
     "no_key": "are from before this node's permission (see `reads_since`), or their key was shredded",
     "schema": "do not fit the schema",
+}
+#: The reasons that a producer reports.
+_BECAUSE: Final[dict[GapReason, str]] = {
+    "before_start": "their input precedes what the pipeline has read",
+    "input_lost": "input had expired or was lost",
+    "dead_letter": "an event became a dead letter",
+    "dropped": "a stage dropped an event without a table row, or beyond its limit",
+    "late": "an event came late",
+    "state_limit": "a stage stopped waiting at the limit of its state",
+    "tainted": "they depend on an incomplete result",
+    "source": "a source lost or rejected readings",
+    "clock_step": "a clock made a large step",
+    "repeat": "a restored or replaced producer may have lost or repeated events",
+    "offline": "a producer was silent for longer than results wait",
+    "behind": "a producer was further behind than results wait",
+    "retired": "a producer was retired",
 }
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -27,7 +61,7 @@ def time_text(time_ns: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A run of missing events.
+    """A run of missing events, or a time in which the results of a pipeline may be missing or incomplete.
 
     Their own timestamps are unknown, so `since` and `until` are usually those of the neighbouring events.
     """
@@ -39,8 +73,18 @@ class Gap:
     #: ns since 1970; None if there is no bound on that side
     since: int | None
     until: int | None
+    #: the device and the key that it is limited to, if that is known
+    device: str | None = None
+    key: str | None = None
+    #: for a gap in the input of a pipeline or a source: the name of the node that has it, or else its id
+    producer: str | None = None
 
     def __str__(self) -> str:
         since = "" if self.since is None else f" from {time_text(self.since)}"
         until = "" if self.until is None else f" up to {time_text(self.until)}"
+        if self.reason in _BECAUSE:
+            parts = {"device": self.device, "key": self.key, "producer": self.producer}
+            whose = ", ".join(f"{name} {part!r}" for name, part in parts.items() if part is not None)
+            text = f"events of {self.route}{since}{until} may be missing or incomplete"
+            return f"{text}: {_BECAUSE[self.reason]}" + (f" ({whose})" if whose else "")
         return f"{self.events or 'some'} events of {self.route}{since}{until} {_WHY[self.reason]}"

@@ -91,7 +91,8 @@ class History(Generic[T]):
         A value that is not a record goes in the column `value`. Dates and times get their Arrow types, and a
         time without a zone is treated as UTC. Decimals are rounded to 18 places. A field that can hold
         several types becomes a JSON string. If a record has its own `time` field, the event's timestamp goes
-        in `event_time`. The results of windows also have the column `provisional`.
+        in `event_time`. The results of windows also have the column `provisional`. All derived events have
+        `state_partial`, which is true for those that are tainted as incomplete.
 
         :raises SchemaMismatch: if pyarrow is not installed
         :raises DecodeError: if a value does not fit its column,

@@ -2,7 +2,8 @@
 
 The columns are `time`, `device`, `key`, and one for each field of a record. A value that is not a record goes
 in the column `value`. Fields keep their names, so if a record has its own `time`, the event's timestamp goes
-in `event_time`. The results of windows also have the column `provisional`.
+in `event_time`. The results of windows also have the column `provisional`, and all derived events have
+`state_partial`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import msgspec
 
 from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
+from meshfold_core.model.results import is_partial
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_core.schema.json_shape import Shape, alternatives
@@ -87,6 +89,11 @@ class Layout:
         self.provisional = (
             None if sample is None or sample.result_id is None else self.free_name("provisional")
         )
+        is_result = sample is not None and (
+            sample.operator is not None or bool(sample.parents) or is_partial(sample)
+        )
+        #: the next one, or None if the events are not derived from others
+        self.state_partial = self.free_name("state_partial") if is_result else None
         #: the last column of a file
         self.id = self.free_name("id")
 

@@ -18,6 +18,7 @@ import msgspec
 from meshfold_core.errors import DecodeError
 from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
+from meshfold_core.model.results import is_partial
 from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_core.schema.json_shape import Shape
 
@@ -147,6 +148,8 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
     columns |= fields(layout, events)
     if layout.provisional is not None:
         columns[layout.provisional] = pa.array([event.provisional for event in of_rows], pa.bool_())
+    if layout.state_partial is not None:
+        columns[layout.state_partial] = pa.array(list(map(is_partial, of_rows)), pa.bool_())
     return pa.table(columns)
 
 

@@ -12,6 +12,7 @@ from typing import IO, Any, Final
 from meshfold_core.history.gap import Gap, time_text
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
+from meshfold_core.model.results import is_partial
 from meshfold_core.schema.codec import finite
 
 __all__ = ("CsvFile", "JsonLinesFile")
@@ -27,6 +28,8 @@ def _rows(layout: Layout, events: Sequence[Event[Any]]) -> Iterator[dict[str, An
     for event in events:
         head = {layout.time: time_text(event.time), layout.device: event.device, layout.key: event.key}
         tail: dict[str, Any] = {} if layout.provisional is None else {layout.provisional: event.provisional}
+        if layout.state_partial is not None:
+            tail[layout.state_partial] = is_partial(event)
         tail[layout.id] = event.id
         for row in layout.table_rows(event):
             yield head | {name: finite(row.get(name)) for name in layout.fields} | tail
@@ -56,7 +59,15 @@ class CsvFile:
     def __init__(self, file: IO[bytes], layout: Layout) -> None:
         self._file = file
         self._layout = layout
-        names = layout.time, layout.device, layout.key, *layout.fields, layout.provisional, layout.id
+        names = (
+            layout.time,
+            layout.device,
+            layout.key,
+            *layout.fields,
+            layout.provisional,
+            layout.state_partial,
+            layout.id,
+        )
         self._put([[_cell(name) for name in names if name is not None]])
 
     def write(self, events: Sequence[Event[Any]]) -> None:

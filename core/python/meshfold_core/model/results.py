@@ -10,13 +10,19 @@ from collections.abc import Sequence
 from typing import Any, TypeAlias, TypeVar
 
 from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Taint
 
-__all__ = ("ResultKey", "is_earlier_window", "last_updates", "result_key")
+__all__ = ("ResultKey", "is_earlier_window", "is_partial", "last_updates", "result_key")
 
 T = TypeVar("T")
 
 #: The tag of the route, the device and the `result_id`.
 ResultKey: TypeAlias = tuple[bytes, str | None, int | None]
+
+
+def is_partial(event: Event[Any]) -> bool:
+    """Return whether an event is incomplete, which sinks and exports show as `state_partial`."""
+    return Taint.STATE_PARTIAL in event.taints
 
 
 def result_key(event: Event[Any]) -> ResultKey:

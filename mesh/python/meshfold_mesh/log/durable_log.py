@@ -158,6 +158,7 @@ class DurableLog:
         self.policy_sync = policy_sync
         self._rule = rule
         self.secrecy = trust.secrecy
+        self.name_of = trust.directory.name_of
         earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
         self.current_keys = Resealer(me, sealing, trust.secrecy, earlier_keys)
         self.jetstream = JetStream(me, connection)

@@ -20,6 +20,7 @@ from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.producer_groups import consumer_group
+from meshfold_native import report_gaps
 from meshfold_security import Header
 from meshfold_security.frame import HEADER_BYTES, SCHEMA_ID, Flags
 from meshfold_security.seal import TAG_BYTES
@@ -45,6 +46,7 @@ __all__ = (
     "events_in",
     "fill_entries",
     "group_in",
+    "has_gaps",
     "is_announcement",
     "is_for_reader",
     "is_progress",
@@ -86,6 +88,8 @@ _REPLACEABLE: Final = 2
 _ANNOUNCEMENT: Final = 3
 #: That of one in which a voter names retired writers.
 RETIREMENT_SEQ: Final = 4
+#: That of one with gaps, so that a history need not open the others.
+_WITH_GAPS: Final = 5
 #: The bits that hold the length of the producer id, and those that announce the two parts of a position.
 _ID_BITS: Final = 24
 _WITH_EVENT: Final = 32
@@ -133,6 +137,8 @@ def progress_batch(content: bytes, *, is_replaceable: bool = False) -> Sections:
 
     :param is_replaceable: whether the next such report of its signer on the route makes it unnecessary
     """
+    if report_gaps(content):
+        return Sections(_WITH_GAPS, 0, content, b"")
     return Sections(_REPLACEABLE if is_replaceable else 1, 0, content, b"")
 
 
@@ -144,6 +150,11 @@ def announcement_batch(content: bytes) -> Sections:
 def is_announcement(header: Header) -> bool:
     """Return whether a frame has such a report. It is newer than the rows that follow it."""
     return header.schema_id == PROGRESS_SCHEMA and header.first_seq == _ANNOUNCEMENT
+
+
+def has_gaps(header: Header) -> bool:
+    """Return whether a frame is a progress report with gaps."""
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq == _WITH_GAPS
 
 
 def is_replaceable(header: Header) -> bool:

@@ -71,6 +71,8 @@ class BlockSummary(msgspec.Struct, array_like=True):
     keys: bytes | None = None
     #: the same for the devices, and for the keys of the events that have a device
     parts: bytes = b""
+    #: the bounds of the event times whose gaps its progress reports change
+    gaps_ns: tuple[Int64, Int64] | None = None
 
 
 SUMMARY: Final = Codec("log.summary", BlockSummary)

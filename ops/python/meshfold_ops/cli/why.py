@@ -5,25 +5,34 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from itertools import groupby
-from typing import Annotated, Final, NoReturn
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import msgspec
 import typer
 
-from meshfold_core.errors import ConfigError
+from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.history.gap import time_text
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Taint
 from meshfold_mesh.protocol.event_search import Effect, FoundLineage
 from meshfold_mesh.protocol.lineage import EVENTS_MAX, PAGE_CAUSES, Cause
+from meshfold_mesh.route_lookup.routes import stored_route
 from meshfold_ops.cli.cause_remarks import omission
 from meshfold_ops.cli.cause_trace import export_causes, export_settings
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+
 __all__ = ("RETENTION_HINT", "cause_lines", "event_line", "silent_in", "why")
 
 #: If more consecutive causes than this are of the same kind, only the first and the last are printed.
 SAME_MAX: Final = 5
+#: How far before a tainted result its gaps are looked for.
+GAP_LOOKBACK: Final = timedelta(days=31)
 RETENTION_HINT: Final = (
     "a node retains causes only while it runs, and by default only those of its last 8"
     " events on a route; to retain more, call graph.flow.retain(route, history=1000)"
@@ -79,6 +88,8 @@ def why(
     route can be read only on the machine of its node. --trace and --correlation search only the recent events
     in the memory of running nodes.
 
+    For a result that is tainted STATE_PARTIAL, it also names the gaps in its input.
+
     --export works whether or not the event was sampled, and uses the variables `OTEL_EXPORTER_OTLP_*`.
 
     Exits with 1 if the event is unknown or a node does not respond.
@@ -108,7 +119,7 @@ def why(
             ),
             expand=expand,
         )
-    tree = call.run(lambda node: node.diagnostics.why(event, offset=offset))
+    tree, gaps = call.run(lambda node: _explain(node, event, offset))
     silent = sorted(silent_in(tree))
     exported = None
     if settings is not None and tree.known:
@@ -122,9 +133,10 @@ def why(
     else:
         link = [f"trace, if it was sampled (otherwise, use --export): {url}"] if url else []
     call.emit(
-        msgspec.to_builtins(tree) | {"trace_url": url, "exported_trace": exported},
+        msgspec.to_builtins(tree) | {"trace_url": url, "exported_trace": exported, "gaps": gaps},
         lambda _: [
             *cause_lines(tree, expand=expand),
+            *(f"it is tainted STATE_PARTIAL: {gap}" for gap in gaps),
             *_next_page(tree, offset),
             *_retention_hint(tree),
             *no_response_lines(silent),
@@ -132,6 +144,29 @@ def why(
         ],
     )
     raise typer.Exit(exit_code(silent, holds=tree.known))
+
+
+async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, list[str]]:
+    """Return the causes of an event, and a description of each gap that may have tainted it."""
+    tree = await node.diagnostics.why(event, offset=offset)
+    if Taint.STATE_PARTIAL not in tree.taints or tree.route is None or tree.time is None:
+        return tree, []
+    try:
+        r = await stored_route(node, Address.parse(tree.route))
+        # A running total or a session also depends on earlier gaps.
+        for lookback in (timedelta(0), timedelta(days=1), GAP_LOOKBACK):
+            at = datetime.fromtimestamp(tree.time // 10**9, UTC)
+            past = await node.history(
+                r, since=at - lookback, until=at + timedelta(seconds=1), device=tree.device, key=tree.key
+            )
+            gaps = [gap for gap in past.gaps if gap.producer is not None]
+            if gaps := [gap for gap in gaps if gap.reason != "tainted"] or gaps:
+                return tree, list(map(str, gaps))
+    except MeshfoldError as error:
+        return tree, [f"its gaps cannot be read: {error.what}"]
+    return tree, [
+        f"its route has no gap in the {GAP_LOOKBACK.days} days before it, so see the taints of its causes"
+    ]
 
 
 def _show_search(call: Invocation, lineage: FoundLineage, *, expand: bool) -> NoReturn:

@@ -21,7 +21,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.route import UNBOUNDED_NS, Route, max_age_ns
 from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, progress_batch
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.progress_reporter import INTERVAL_S, QUIET_SHARE, SPARSE_S_MAX, fills_route
 from meshfold_native import OperatorInfo, install_announcer, now_ns, progress_interval, take_progress
@@ -34,7 +34,7 @@ ANNOUNCER: Final = "announcer"
 
 def report_batch(route: Route[Any], content: bytes) -> OutputBatch:
     """Return a progress report as an output."""
-    return OutputBatch(route.address, 1, 0, content, b"", PROGRESS_SCHEMA)
+    return OutputBatch(route.address, progress_batch(content).first_seq, 0, content, b"", PROGRESS_SCHEMA)
 
 
 def _stages_hash(route: Route[Any], operators: Sequence[OperatorInfo]) -> int:

@@ -20,6 +20,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.index import Block
+from meshfold_mesh.log.history.reported_gaps import ReportedGaps
 from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.log.ranges import union
 from meshfold_mesh.protocol.field_types import Int64
@@ -56,6 +57,7 @@ class HistoryGaps(msgspec.Struct, array_like=True):
     #: by the text of the route: the number of events that do not fit the schema, and the bounds of their
     #: times
     unusable: dict[str, tuple[int, Int64, Int64]] = {}
+    reported: ReportedGaps = msgspec.field(default_factory=ReportedGaps)
 
     def record_read(self, batch: Batch, last: Event[Any] | None = None) -> None:
         """Record the events of a batch, or those up to `last`."""

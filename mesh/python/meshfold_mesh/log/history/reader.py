@@ -96,6 +96,7 @@ class HistoryReader:
         cursor = self._cursor
         offset = cursor.seen.offset()
         self._scanner.on_unreadable = cursor.seen.record_unreadable
+        self._scanner.on_gaps = self._record_gaps
         is_whole = True
         async with self._scanner.read(index, plan, offset) as batches:
             async for batch in batches:
@@ -111,10 +112,17 @@ class HistoryReader:
         self._withheld.flush()
         return is_whole
 
+    def _record_gaps(self, report: Batch) -> None:
+        route = self._scanner.route
+        device = route.addr.device_of(report.route.addr) if route.placeholders else None
+        superseded_ns = self._scanner.log.supersessions.superseded_ns(report)
+        self._cursor.seen.reported.record(report, self._selection, device, superseded_ns)
+
     async def _read_provisional(self, index: RouteIndex, take: TakeEvents) -> bool:
         """Return whether all provisional results fit into the page."""
         span = self._cursor.provisional
         self._scanner.on_unreadable = lambda *_: None
+        self._scanner.on_gaps = None
         events = await provisional_results(self._scanner, index, self._selection, span)
         count = 0
         while count < len(events) and self._has_room:
@@ -184,4 +192,4 @@ class HistoryReader:
                 action="REPLAY_READ",
                 route=scanner.route.text,
             )
-        return gaps
+        return [*gaps, *cursor.seen.reported.gaps(scanner.log.name_of)]

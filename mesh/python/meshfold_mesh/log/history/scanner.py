@@ -51,6 +51,8 @@ class Scanner:
         self.since_ns = 0
         #: called for each frame whose key this node does not get
         self.on_unreadable: Callable[[Route[Any], Header], object] = lambda *_: None
+        #: if set, it is called for each progress report with gaps
+        self.on_gaps: Callable[[Batch], object] | None = None
 
     async def run(self, query: Callable[[], Awaitable[T]]) -> T:
         """Run a query, which may call the other methods. It is run again if the broker loses data meanwhile.
@@ -116,12 +118,16 @@ class Scanner:
         entries.accepts = accepts
         batches = self.log.batches(entries, [index.route], offset)
         batches.reads_payloads = self.reads_payloads
+        batches.reads_gaps = self.on_gaps is not None
         batches.deduplicator.on_unreadable = self._record_unreadable
         try:
             while not batches.caught_up:
                 batch = await batches.poll(join=False)
                 self.since_ns = entries.following.since_ns
-                if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
+                if batch is not None and batch.is_progress and self.on_gaps is not None:
+                    with self.rejecting_malformed(batch):
+                        self.on_gaps(batch)
+                elif batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
                     yield batch
         finally:
             await batches.close()

@@ -31,7 +31,9 @@ class Selection(NamedTuple):
         return self.overlaps(gap.since, gap.until)
 
     def may_match(self, summary: BlockSummary) -> bool:
-        """Return whether an event of a block may be selected."""
+        """Return whether an event or a gap of a block may be selected."""
+        if summary.gaps_ns is not None and self.overlaps(*summary.gaps_ns):
+            return True
         return self._may_have_parts(summary) and self.overlaps(summary.min_ns, summary.max_ns)
 
     def _may_have_parts(self, summary: BlockSummary) -> bool:

@@ -20,7 +20,14 @@ from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessag
 from meshfold_mesh.log.client.producer_groups import ProducerGroups, checked_batch
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.range_reader import RangeReader
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, group_in, is_progress, is_retirement
+from meshfold_mesh.log.entry import (
+    PROGRESS_SCHEMA,
+    SNAPSHOT_SCHEMA,
+    group_in,
+    has_gaps,
+    is_progress,
+    is_retirement,
+)
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.coalescer import FrameCoalescer
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
@@ -74,6 +81,8 @@ class BrokerBatches:
     ) -> None:
         #: whether progress reports are returned. Otherwise they are passed without being verified
         self.progress = progress
+        #: whether those with gaps are returned in any case
+        self.reads_gaps = False
         #: whether payloads are decrypted, if this node may read them
         self.reads_payloads = True
         self._opener = opener
@@ -283,6 +292,7 @@ class BrokerBatches:
     async def _take(self, frame: StoredFrame) -> Batch | None:
         self._runs.forget()
         is_unwanted = not self.progress and is_progress(frame.data)
+        is_unwanted = is_unwanted and not (self.reads_gaps and has_gaps(Header.parse(frame.data)))
         if is_unwanted or (self._copies and frame.crossing is None and self._is_copy(frame)):
             return None
         route = frame.route

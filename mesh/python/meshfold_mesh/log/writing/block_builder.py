@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, has_gaps
 from meshfold_mesh.log.summary import BlockEvents, BlockSummary, key_hash
-from meshfold_native import batch_keys, batch_times, split_key
+from meshfold_native import batch_keys, batch_times, report_gaps, split_key
 from meshfold_security import Header
 
 __all__ = ("BlockBuilder",)
@@ -29,6 +29,8 @@ class BlockBuilder:
 
     def add(self, header: Header, section: bytes) -> None:
         """Add a batch with its metadata section. Raises `DecodeError` if that is malformed."""
+        if has_gaps(header):
+            self._add_gaps(EntryHeader.unwrap(section)[1])
         if header.schema_id == PROGRESS_SCHEMA:
             return
         envelope, meta = EntryHeader.unwrap(section)
@@ -50,6 +52,15 @@ class BlockBuilder:
         elif last_seq > events.last_seq:
             events.last_seq = last_seq
             events.last_ns = last_ns
+
+    def _add_gaps(self, report: bytes) -> None:
+        for gap in report_gaps(report):
+            since_ns = -(2**63) if gap.since_ns is None else gap.since_ns
+            # These may end or shorten an earlier gap, which affects all later times.
+            is_final = not gap.is_filled and gap.cause not in ("offline", "behind", "retired")
+            until_ns = gap.until_ns if is_final and gap.until_ns is not None else 2**63 - 1
+            known = self.summary.gaps_ns or (since_ns, until_ns)
+            self.summary.gaps_ns = min(known[0], since_ns), max(known[1], until_ns)
 
     def with_keys(self) -> BlockSummary:
         """Return the summary with the hashes of its keys, unless there are too many."""

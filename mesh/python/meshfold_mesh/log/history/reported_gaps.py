@@ -1,0 +1,94 @@
+"""The gaps that the producers of a route have reported, such as sources and pipelines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+
+from meshfold_core.history.gap import Gap, GapReason
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.log.history.selection import Selection
+from meshfold_mesh.protocol.field_types import Int64
+from meshfold_mesh.protocol.supersessions import NEVER
+from meshfold_native import limit_report, report_gaps, split_key
+
+__all__ = ("ReportedGaps",)
+
+#: A cursor contains the gaps. Beyond so many, further ones are merged by reason.
+GAPS_MAX: Final = 64
+#: The reasons that differ from the names of their causes, because they are about the input of a pipeline.
+_REASONS: Final = {"lost": "input_lost", "expired": "before_start", "late_version": "late"}
+
+
+class _Reported(msgspec.Struct, array_like=True):
+    route: str
+    reason: GapReason
+    since: Int64 | None
+    until: Int64 | None
+    device: str | None
+    key: str | None
+    #: the tag of the producer at the start of the chain
+    root: bytes
+
+    def include(self, other: _Reported) -> None:
+        self.since = None if self.since is None or other.since is None else min(self.since, other.since)
+        self.until = None if self.until is None or other.until is None else max(self.until, other.until)
+        self.device = self.device if self.device == other.device else None
+        self.key = self.key if self.key == other.key else None
+        self.root = self.root if self.root == other.root else b""
+
+
+class ReportedGaps(msgspec.Struct, array_like=True):
+    """The gaps that one query has read and selected."""
+
+    #: by producer and id
+    known: dict[bytes, _Reported] = {}
+
+    def record(self, report: Batch, selection: Selection, device: str | None, superseded_ns: int) -> None:
+        """Apply a progress report.
+
+        :param device: what the placeholders of the route stand for
+        :raises DecodeError: if it is malformed
+        """
+        content = report.meta if superseded_ns == NEVER else limit_report(report.meta, superseded_ns)
+        for gap in report_gaps(content, report.producer, device):
+            name = report.producer + gap.id.to_bytes(8)
+            self.known.pop(name, None)
+            own, key = split_key(gap.key)
+            own = own or device
+            has_device = None in (own, selection.device) or f"{selection.device}/".startswith(f"{own}/")
+            has_key = gap.scope != "key" or selection.key in (None, key)
+            if (
+                has_device
+                and has_key
+                and not gap.is_filled
+                and selection.overlaps(gap.since_ns, gap.until_ns)
+            ):
+                reason: GapReason = msgspec.convert(_REASONS.get(gap.cause, gap.cause), GapReason)
+                self._add(
+                    name, _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, own, key, gap.root)
+                )
+
+    def _add(self, name: bytes, new: _Reported) -> None:
+        if len(self.known) < GAPS_MAX:
+            self.known[name] = new
+        else:
+            self.known.setdefault(new.reason.encode(), new).include(new)
+
+    def gaps(self, name_of: Callable[[bytes], str]) -> Iterator[Gap]:
+        """Yield each gap once, although several stages or partitions may have reported it."""
+        yield from dict.fromkeys(
+            Gap(
+                own.route,
+                own.reason,
+                None,
+                own.since,
+                own.until,
+                own.device,
+                own.key,
+                name_of(own.root) if own.root else None,
+            )
+            for own in self.known.values()
+        )
