@@ -17,9 +17,18 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, progress_batch
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, Sections
+from meshfold_mesh.log.writing.announcements import Announcements
+from meshfold_mesh.log.writing.progress_reporter import ProgressReporter
 
 COUNTS = route("edge", "line", "counts", schema=Schema.int(), retention="7d")
+
+
+@pytest.fixture(autouse=True)
+def only_written_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes add no reports to those of `write`."""
+    monkeypatch.setattr(ProgressReporter, "report_if_due", lambda _: False)
+    monkeypatch.setattr(Announcements, "_producers", lambda _: [])
 
 
 async def write(edge: Node, *items: int | bytes) -> None:
@@ -35,7 +44,7 @@ async def _write(edge: Node, items: tuple[int | bytes, ...]) -> None:
     assert share is not None
     for item in items:
         if isinstance(item, bytes):
-            share.staged.append(share.writer.seal(progress_batch(item), EntryHeader(), PROGRESS_SCHEMA))
+            share.staged.append(share.writer.seal(Sections(1, 0, item, b""), EntryHeader(), PROGRESS_SCHEMA))
             durable.committer.wake()
             await share.writer.wait_until_written()
         else:

@@ -183,7 +183,14 @@ async def test_all_backlogs_are_announced_before_any_is_sent(
         if restarts:
             await mesh.restart("edge")
     await mesh.advance(30)
-    stored = [await read(office, ReaderOffset(), r, own=False) for r in (LITRES, FAULTS.of("edge"), doubled)]
+    await assert_announced_first(office, LITRES, FAULTS.of("edge"), doubled)
+    mesh.wipe_broker()
+    await mesh.advance(30)
+    await assert_announced_first(office, LITRES, FAULTS.of("edge"), doubled)
+
+
+async def assert_announced_first(office: mf.Node, *routes: mf.Route[int]) -> None:
+    stored = [await read(office, ReaderOffset(), r, own=False) for r in routes]
     first_events = [next(batch.seq for batch in batches if batch.count) for batches in stored]
     assert max(batches[0].seq for batches in stored) < min(first_events)
 

@@ -73,4 +73,4 @@ class AppendReporter:
     def _report(self, producer_id: ProducerId) -> None:
         if self._writer.can_seal:
             report = Report().clock(SystemClock.wall_ns(), self._age_ns).stopped()
-            self._writer.add_report(report, producer_id=producer_id)
+            self._writer.add_report(report.encode(), producer_id=producer_id)

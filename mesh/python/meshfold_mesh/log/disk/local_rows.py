@@ -190,7 +190,7 @@ class LocalRows:
             listener.added(row)
 
     def set_report(self, report: Row) -> None:
-        """Replace `report`. All rows must be on disk."""
+        """Replace `report`."""
         self.report = report
         self.set_written(self.written)
 

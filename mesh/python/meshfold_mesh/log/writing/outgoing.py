@@ -331,7 +331,7 @@ class DurablePublisher(Publisher):
     def add_held_report(self, writer: BatchWriter, report: Report) -> None:
         """Add a report of a source. Only within `holding`, and while the outbox is open."""
         self.reporter.add_writer(writer)
-        self.writer.add_report(report, self._held)
+        self.writer.add_report(report.encode(), rows=self._held)
 
     def expedite(self) -> int:
         """Let `stage` take the events that linger. Return the number of the last one that was published."""

@@ -188,7 +188,7 @@ class ProgressReporter:
                     report = Report()
                     for since_ns, until_ns in ranges:
                         report.gap(Gap("clock_step", since_ns, until_ns), source)
-                    self._writer.add_report(report, rows)
+                    self._writer.add_report(report.encode(), rows=rows)
         if self._steps.behind_ns != self._saved.behind_ns and (has_stamped or self._saved.behind_ns):
             self._save()
 
@@ -266,13 +266,13 @@ class ProgressReporter:
         self._is_postponed = False
         if is_wanted and writer.can_seal and (writer.is_idle or follows_events):
             # A link must not drop the last report of a source in favour of one that lacks it.
-            writer.add_report(report, is_replaceable=lags.keys() >= self._stored_sources)
+            writer.add_report(report.encode(), is_replaceable=lags.keys() >= self._stored_sources)
             self._stored_at = now_s
             self._stored_sources = set(lags)
             self._has_news = False
         else:
             self._is_postponed = is_wanted and not writer.is_idle
-            writer.hold_report(report)
+            writer.hold_report(report.encode())
         return True
 
     def _is_wanted(self, quiet_since_s: float) -> bool:
@@ -305,7 +305,7 @@ class ProgressReporter:
             and writer.can_seal
             and not (is_expected_back or writer.sender.is_purged)
         ):
-            writer.add_report(self._report(self._lags()).stopped())
+            writer.add_report(self._report(self._lags()).stopped().encode())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(STOP_S):
                     await outbox.until(

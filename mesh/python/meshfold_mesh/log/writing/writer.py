@@ -28,7 +28,6 @@ from meshfold_mesh.log.writing.local_index import LocalIndex
 from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
-from meshfold_native import Report
 
 __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 
@@ -189,9 +188,9 @@ class RouteWriter:
 
     def add_report(
         self,
-        report: Report,
-        rows: list[Row] | None = None,
+        content: bytes,
         *,
+        rows: list[Row] | None = None,
         producer_id: ProducerId | None = None,
         is_replaceable: bool = False,
     ) -> None:
@@ -199,16 +198,16 @@ class RouteWriter:
 
         :param rows: gets its row instead of `staged`
         """
-        batch = progress_batch(report.encode(), is_replaceable=is_replaceable)
+        batch = progress_batch(content, is_replaceable=is_replaceable)
         row = self.seal(batch, EntryHeader(0, producer_id), PROGRESS_SCHEMA)
         (self.staged if rows is None else rows).append(row)
         self._committer.wake()
 
-    def hold_report(self, report: Report) -> None:
+    def hold_report(self, content: bytes) -> None:
         """Give a progress report only to the readers of this node, after the last row."""
         outbox = self.outbox
         stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
-        batch = progress_batch(report.encode())
+        batch = progress_batch(content)
         frames = self._log.seal(
             self.route, batch, stamp, EntryHeader(position=self.position), PROGRESS_SCHEMA, as_draft=True
         )
