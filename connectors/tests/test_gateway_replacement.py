@@ -85,7 +85,9 @@ class Store:
     async def gaps(self, route: mf.Route[Any]) -> list[Any]:
         """Return the gaps that the gateway has stated."""
         batches = await read(self.office, ReaderOffset(), route, own=False)
-        return [gap for batch in batches if batch.is_progress for gap in report_gaps(batch.meta)]
+        return [
+            gap for batch in batches if batch.is_progress and batch.meta for gap in report_gaps(batch.meta)
+        ]
 
     async def rows(self, key: str) -> list[tuple[int, float, int, bool]]:
         """Return the end of each final window, its values, and whether it is tainted as partial."""
@@ -127,6 +129,7 @@ async def test_a_log_that_survives_is_counted_once(
     await store.measure(range(32, 41))
     await mesh.restart("store")
     await store.measure(range(41, 46))
+    await mesh.advance(5)
     await store.assert_exact(45)
 
     await mesh.replace("store")
@@ -183,7 +186,7 @@ async def test_files_in_the_wrong_order_are_reported(simulated_mesh: SimulatedMe
     await store.measure(range(3))
     await simulated_mesh.advance("15s")
     (warning,) = (await simulated_mesh.status()).warnings
-    assert "dropped as late since the consumer was first declared: 6" in warning
+    assert "has gaps in store/cold/raw" in warning and "--backward" in warning
 
 
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
@@ -228,8 +231,10 @@ async def test_what_a_restored_gateway_repeats_offline_is_a_gap(
         await mesh.restart("store")
     await mesh.advance(30)
     repeated_ns = (store.first_s + 10) * SECOND
-    gaps = await store.gaps(ROWS if local else RAW)
+    route: mf.Route[Any] = ROWS if local else RAW
+    gaps = await store.gaps(route)
     assert any(gap.cause == "repeat" and gap.since_ns <= repeated_ns <= gap.until_ns for gap in gaps)
+    assert "repeat" in [gap.reason for gap in (await store.office.history(route)).gaps]
 
 
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])

@@ -37,3 +37,5 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     #: the name of `writer`, and from which event time a successor with that name replays its events
     name: str = ""
     replayed_ns: int | None = None
+    #: when it was retired, while the reader waits for its own node to continue it
+    retired_ns: int = 0

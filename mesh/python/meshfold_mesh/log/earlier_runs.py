@@ -90,9 +90,9 @@ class EarlierRuns:
                 lambda: sender.started or sender.error or not sender.is_online or now_ms() >= until_ms
             )
             self._has_waited = sender.started or now_ms() >= until_ms
-        found = self._restores.found.get(writer.route.address)
-        if found is not None and found != self.restore:
-            self.restore = found
+        restore = self._restores.found.get(writer.route.address)
+        if restore is not None and restore != self.restore:
+            self.restore = restore
             self.stored = None
 
     async def fetch(self, scope: Scope, *, waits_offline: bool = True) -> None:

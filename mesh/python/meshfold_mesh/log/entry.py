@@ -153,8 +153,8 @@ def is_announcement(header: Header) -> bool:
 
 
 def has_gaps(header: Header) -> bool:
-    """Return whether a frame is a progress report with gaps."""
-    return header.schema_id == PROGRESS_SCHEMA and header.first_seq == _WITH_GAPS
+    """Return whether a frame is a progress report that may have gaps."""
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq in (_WITH_GAPS, _ANNOUNCEMENT)
 
 
 def is_replaceable(header: Header) -> bool:

@@ -66,8 +66,7 @@ class DiskCheckpoints(Checkpoints):
     def __init__(self, me: ThisNode, committer: Committer, task: TaskName, outputs: Outputs) -> None:
         self._committer = committer
         self._task = task
-        self._outputs = outputs
-        self.writers = outputs.writers
+        self.outputs = outputs
         self._key = f"checkpoint of {task.text}"
         self._cipher = AtRestCipher(me.keys, self._key.encode())
         self.producer_id = ProducerId.of_task(task, failover=False)
@@ -104,7 +103,7 @@ class DiskCheckpoints(Checkpoints):
         :raises StoreDamaged: if the checkpoint cannot be decrypted
         """
         await self._committer.wait_for_writes()
-        await self._outputs.open()
+        await self.outputs.open()
         if self._state is None:
             if (marker := await self._committer.store.get(self._marker_key)) is not None:
                 self.marker = _MARKER.decode(marker)
@@ -146,11 +145,11 @@ class DiskCheckpoints(Checkpoints):
         self, parts: SavedParts, outputs: list[OutputBatch], producer_id: ProducerId, events: int
     ) -> None:
         """See `Checkpoints.commit`. It waits while an outbox is full, and while the disk fails."""
-        rows = await self._outputs.stage(outputs, producer_id)
+        rows = await self.outputs.stage(outputs, producer_id)
         latest = [
             output
             for output in outputs
-            if self._outputs.is_forwarded(output) and not self._outputs.is_live(output)
+            if self.outputs.is_forwarded(output) and not self.outputs.is_live(output)
         ]
         create = self.state.snapshot if self.wants_snapshot() else self.state.change
         record = create(0, self.state.number + 1, parts, latest)
@@ -158,7 +157,7 @@ class DiskCheckpoints(Checkpoints):
 
     def _committed(self) -> None:
         self.needs_new_incarnation = False
-        self._outputs.written()
+        self.outputs.written()
 
     async def replace(self, parts: Mapping[str, bytes], marker: FailoverMarker) -> None:
         """Store a checkpoint that does not come from a run, together with a marker.
@@ -195,8 +194,8 @@ class DiskCheckpoints(Checkpoints):
 
     async def send(self, outputs: list[OutputBatch], producer_id: ProducerId) -> None:
         """Forward the outputs without an outbox. The outboxes already send what `commit` has written."""
-        await self._outputs.forward(outputs, producer_id)
+        await self.outputs.forward(outputs, producer_id)
 
     async def wait_until_stored(self) -> None:
         """See `Checkpoints.wait_until_stored`."""
-        await self._outputs.wait_until_sent()
+        await self.outputs.wait_until_sent()

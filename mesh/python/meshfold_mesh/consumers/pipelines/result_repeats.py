@@ -70,7 +70,7 @@ class ResultRepeats:
             address: EarlierRuns(
                 context.me, context.durable, writer, checkpoints.producer_id, supersedes=supersedes
             )
-            for address, writer in checkpoints.writers.items()
+            for address, writer in checkpoints.outputs.writers.items()
             if not writer.route.local
         }
         return cls(context, spec, earlier)

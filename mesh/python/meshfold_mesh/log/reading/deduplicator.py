@@ -18,6 +18,7 @@ from meshfold_mesh.log.entry import (
     SNAPSHOT_SCHEMA,
     EntryHeader,
     is_announcement,
+    is_replaceable,
     is_retirement,
 )
 from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
@@ -201,15 +202,7 @@ class Deduplicator:
         self.gaps.has_overtaken = has_overtaken
         writer = b"" if producer_id and producer_id.group else sender
         if header.schema_id == PROGRESS_SCHEMA:
-            report = replace(batch, first_seq=1)
-            if route.addr.tag in self.offset.route_offsets and self.offset.has_passed(report):
-                return None
-            if is_retirement(header):
-                return self.gaps.retirement(report, meta)
-            if sender == self.own_tag and (is_announcement(header) or self._is_copy(report)):
-                return None
-            report = self.gaps.with_replay(report, opened.sender.name, producer_id)
-            return self.gaps.check(report, envelope.position, writer, opened.sender.name)
+            return self._add_report(batch, opened, envelope, writer)
         if producer_id is not None:
             times = self.offset.touch(route.addr.tag + TIMES + sender)
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
@@ -241,6 +234,20 @@ class Deduplicator:
         seen.entry_seq = entry.seq
         seen.is_skipped = False
         return batch
+
+    def _add_report(self, batch: Batch, opened: Opened, envelope: EntryHeader, writer: bytes) -> Batch | None:
+        header = opened.header
+        report = replace(batch, first_seq=1)
+        if batch.route.addr.tag in self.offset.route_offsets and self.offset.has_passed(report):
+            return None
+        if is_retirement(header):
+            return self.gaps.retirement(report, batch.meta)
+        if batch.sender == self.own_tag and (is_announcement(header) or self._is_copy(report)):
+            return None
+        if batch.sender == self.own_tag and is_replaceable(header):
+            report = self.gaps.with_own_retirements(report)
+        report = self.gaps.with_replay(report, opened.sender.name, envelope.producer_id)
+        return self.gaps.check(report, envelope.position, writer, opened.sender.name)
 
     def _is_copy(self, report: Batch) -> bool:
         """Record a progress report of this node. Return whether it has already come on the other path."""

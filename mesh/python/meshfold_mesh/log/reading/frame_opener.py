@@ -67,6 +67,7 @@ class StoredFrameOpener:
         self._me = me
         #: The tag of this node.
         self.tag = me.identity.tag
+        self.predecessors = me.predecessors
         self._trust = trust
         self._sealing = sealing
         self._policy_sync = policy_sync

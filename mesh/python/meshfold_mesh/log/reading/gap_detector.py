@@ -20,8 +20,10 @@ from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, ProducerId
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.position import CLOCK_SKEW_NS, NO_INCARNATION, ProducerPosition
+from meshfold_mesh.member.enrolment.enrolment import Predecessors
 from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE
 from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import Gap, Report, replayed_since
 
 __all__ = ("REFILL_NS", "GapDetector")
@@ -35,6 +37,8 @@ ENDS_MAX: Final = 64
 #: A producer that has been writing for this long has a position on its disk, even if it is killed.
 SYNCED_MS: Final = 5000
 SUCCESSORS_MAX: Final = 4096
+#: For this long after a node has replaced another, its own readers expect it to continue that one.
+CONTINUE_NS: Final = 600 * 10**9
 
 _UNKNOWN: Final = ProducerState()
 #: An incarnation and a sequence number.
@@ -46,7 +50,8 @@ def _gap(known: UnfilledGap, *, is_filled: bool = False) -> Gap:
 
 
 def _retired(state: ProducerState, time_ns: int) -> bytes:
-    report = Report().retired(time_ns)
+    # A retirement releases windows at once, so a complete replay has to prevent its gap.
+    report = (Report().stopped() if state.replayed_ns == ALL_TIMES else Report()).retired(time_ns)
     # The voters may store a retirement after the first report of the successor.
     return (report if state.replayed_ns is None else report.replayed(state.replayed_ns)).encode()
 
@@ -66,6 +71,8 @@ class GapDetector:
         self.route_state: Callable[[str], RouteState | None] = lambda _: None
         #: whether the current frame has overtaken earlier ones on a link
         self.has_overtaken = False
+        #: those of this node, if its outboxes are read
+        self.predecessors: Predecessors | None = None
         #: the producers whose predecessors were looked up, which takes a pass over all
         self._successors: set[bytes] = set()
 
@@ -210,12 +217,26 @@ class GapDetector:
         """
         times_ns = RETIREMENTS.decode_untrusted(content).times_ns
         tag = batch.route.addr.tag
-        reports = [
-            (name[8:], _retired(state, time_ns))
-            for name, state in self._offset.producers.items()
-            if name[:8] == tag and (time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer))
-        ]
+        own = self.predecessors
+        continued = own.tags if own and batch.stored_ns < own.replaced_ms * 10**6 + CONTINUE_NS else ()
+        reports: list[tuple[bytes, bytes]] = []
+        for name, state in list(self._offset.producers.items()):
+            if name[:8] == tag and (time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer)):
+                if name[8:] in continued:
+                    # Its open windows would close before this node has read the rest of them again.
+                    self._offset.set_producer(name, replace(state, retired_ns=time_ns))
+                else:
+                    reports.append((name[8:], _retired(state, time_ns)))
         return replace(batch, meta=b"", reports=tuple(reports))
+
+    def with_own_retirements(self, report: Batch) -> Batch:
+        """End the nodes that this one replaces once a report of its clock shows that it has caught up."""
+        for tag in self.predecessors.tags if self.predecessors else ():
+            state = self._offset.producers.get(report.route.addr.tag + tag, _UNKNOWN)
+            if state.retired_ns:
+                self._offset.set_producer(report.route.addr.tag + tag, replace(state, retired_ns=0))
+                report = replace(report, reports=(*report.reports, (tag, _retired(state, state.retired_ns))))
+        return report
 
     def expired_writers(self, route: Route[Any], state: RouteState, own_tag: bytes) -> Iterator[Batch]:
         """Yield a report in place of the last entry of each writer whose entries have all expired unread.

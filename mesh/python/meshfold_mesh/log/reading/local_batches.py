@@ -76,6 +76,7 @@ class LocalBatches:
         self._broker = broker
         self._offset = broker.deduplicator.offset
         broker.deduplicator.own_tag = opener.tag
+        broker.deduplicator.gaps.predecessors = opener.predecessors
         self._given = routes
         self._local = [route for route in routes if route.local]
         self._routes = RouteFinder(routes)

@@ -325,7 +325,9 @@ class OutboxSender:
             parts = [await send(*entry, declared) for entry in entries[:-1]]
             return [*parts, await send(*entries[-1], declared, rows=_range_of(rows))]
 
-        stored = await (store() if self._indexer is None else self._indexer.send(rows, declared, store))
+        # The index has to cover the gaps of a restore.
+        indexed = [rows[0]._replace(events=0, frames=pack(before)), *rows] if before else rows
+        stored = await (store() if self._indexer is None else self._indexer.send(indexed, declared, store))
         self.entries += len(stored)
         if announcements is not None:
             sizes = sum(events for _, events in entries), sum(len(data) for data, _ in entries)
