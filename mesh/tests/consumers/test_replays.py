@@ -156,3 +156,28 @@ async def test_a_truck_that_has_joined_late_keeps_no_earlier_window_open(
     sums.map(lambda total: taken_at_results.append(len(taken)) or total).into(TOTALS)
     await mesh.until(lambda: len(taken) == 65 * 60)
     assert taken_at_results[0] < 55 * 60
+
+
+async def test_a_rewind_waits_for_an_offline_site_whose_events_have_expired(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    centre = await mesh.add_site("centre")
+    first, second = await mesh.start("truck-1", "truck-2")
+    await mesh.link(centre, routes=["*/engine/fuel"], options='retention = "1h"')
+    office = await centre.start("office")
+    fleet = office.pipe(FUEL.at_site("local")).key_by(lambda _: "fleet")
+    fleet.window(width="4s", aggregate=mf.sum_()).into(TOTALS, name="total")
+    await second.publish(FUEL.of("truck-2"), 100.0, until="replicated")
+    await mesh.advance(15)
+    with mesh.disconnect("truck-2"):
+        await mesh.skip("2h")
+        await mesh.advance(20 - time.time() % 4)
+        await first.publish(FUEL.of("truck-1"), 1.0)
+        await second.publish(FUEL.of("truck-2"), 10.0)
+        await mesh.advance(15)
+        await centre.command("consumer seek total --to first --yes")
+        await mesh.advance(5)
+        assert await totals(office) == [100]
+    await mesh.advance(70)
+    assert await totals(office) == [100, 11]

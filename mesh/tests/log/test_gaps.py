@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -78,7 +79,7 @@ async def test_a_random_entry_that_vanishes_taints_only_its_result(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, writer: str, seed: int
 ) -> None:
     async def copier_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(FLEET.of("truck-1")).into(COPIES, failover="failover" in writer)
+        node.pipe(FLEET.of("truck-1")).map(int).into(COPIES, failover="failover" in writer)
 
     mesh = simulated_mesh
     is_task = writer.startswith("task")
@@ -141,7 +142,8 @@ async def test_input_that_expires_unread_taints_its_sum(simulated_mesh: Simulate
     assert await wait_for_sums(mesh, office, 1) == ["tainted"]
 
 
-async def test_a_forward_seek_taints_the_open_window(simulated_mesh: SimulatedMesh) -> None:
+@pytest.mark.parametrize("to", ["now", "1s"])
+async def test_a_forward_seek_taints_the_open_window(simulated_mesh: SimulatedMesh, to: str) -> None:
     mesh = simulated_mesh
     _, truck = await mesh.start(summing(FLEET, "1m"), "truck-1")
     await mesh.advance(60 - time.time() % 60)
@@ -149,11 +151,31 @@ async def test_a_forward_seek_taints_the_open_window(simulated_mesh: SimulatedMe
     await mesh.advance(3)
     await mesh.stop("office")
     await truck.publish(FLEET.of("truck-1"), 2, until="broker")
-    await mesh.command("consumer seek sums --to now --yes")
+    await mesh.advance(3)
+    await mesh.command(f"consumer seek sums --to {to} --forward --yes")
     office = await mesh.start("office")
     await mesh.advance(60)
     await truck.publish(FLEET.of("truck-1"), 4)
     assert await wait_for_sums(mesh, office, 2) == ["tainted", 4]
+
+
+@pytest.mark.parametrize("since", ["last", "time"])
+async def test_only_the_window_that_reaches_before_the_start_is_tainted(
+    simulated_mesh: SimulatedMesh, since: str
+) -> None:
+    mesh = simulated_mesh
+    office, truck = await mesh.start("office", "truck-1")
+    await mesh.advance(4 - time.time() % 4)
+    for litres in (1, 2):
+        await mesh.advance(1)
+        start = datetime.fromtimestamp(time.time() - 0.5, UTC)
+        await truck.publish(FLEET.of("truck-1"), litres, until="broker")
+    windows = office.pipe(FLEET).window(width="4s", aggregate=mf.sum_())
+    results = windows.events(since="last" if since == "last" else start)
+    first = await anext(results)
+    await truck.publish(FLEET.of("truck-1"), 4)
+    got = [(event.value, "STATE_PARTIAL" in event.taints) for event in (first, await anext(results))]
+    assert got == [(2, True), (4, False)]
 
 
 async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_mesh: SimulatedMesh) -> None:

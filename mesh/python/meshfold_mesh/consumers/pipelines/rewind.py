@@ -53,6 +53,9 @@ class Rewind(msgspec.Struct, array_like=True):
     #: The outputs that a silent rewind continues, with the time of the first result that it publishes.
     #: The previous version had not closed those windows, so their results would be lost.
     continued: dict[str, int] = {}
+    #: The addresses and producers for which results were waiting while they were offline. Their entries may
+    #: all have expired, and the voters cannot name the producers of another site.
+    awaited: list[tuple[str, bytes]] = []
 
     @property
     def is_silent(self) -> bool:

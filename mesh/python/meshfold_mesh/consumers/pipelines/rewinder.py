@@ -22,8 +22,10 @@ from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
+from meshfold_native import waiting_origins
 
 __all__ = ("Rewinder",)
 
@@ -36,6 +38,8 @@ REFILL_S: Final = 60.0
 ACTORS_S: Final = 5.0
 #: Seconds after which a rewind is reported as a warning, because new events wait for it.
 SLOW_S: Final = 60.0
+#: A producer that has stored nothing for this long is offline. A quiet one reports every three minutes.
+SILENT_NS: Final = 300 * 10**9
 
 
 class Rewinder:
@@ -156,8 +160,23 @@ class Rewinder:
             since_ns = max(since_ns, min(self._now_ns, command.expired_ns + lookback_ns) + 10**6)
         return since_ns - since_ns % 10**6 if since_ns > 0 else None
 
+    def _awaited(self, expired_ns: int) -> list[tuple[str, bytes]]:
+        """See `Rewind.awaited`."""
+        passed = self._passed
+        addresses = {parse_address(address).tag: address for address in passed.first_keys}
+        waiting = {(row[0], row[1]) for row in waiting_origins(self._state.graph, END_OF_TIME_NS)}
+        return [
+            (addresses[tag], producer)
+            for tag, producer in sorted(waiting)
+            if tag in addresses
+            and (known := passed.producers.get(tag + producer))
+            and known.stored_ns <= self._now_ns - SILENT_NS
+            and expired_ns
+        ]
+
     def _seek_backward(self, command: ConsumerCommand) -> None:
         state = self._state
+        awaited = self._awaited(command.expired_ns)
         state.clear("state")
         since_ns = NEVER if command.is_downstream else command.time_ns or 0
         if (backfill := state.head.backfill) is not None:
@@ -177,7 +196,7 @@ class Rewinder:
         state.dead.cancel_redrives()
         results = (letter for letter in state.dead.find() if letter.id.startswith(RESULT_PREFIX))
         state.dead.remove(letter for letter in results if letter.at_ms >= (time_ns or 0) // 10**6)
-        self._begin(Rewind(self._passed, self._now_ns, time_ns))
+        self._begin(Rewind(self._passed, self._now_ns, time_ns, awaited=awaited))
 
     @property
     def _start_ns(self) -> int | None:

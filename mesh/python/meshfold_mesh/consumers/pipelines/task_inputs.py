@@ -95,7 +95,7 @@ class CurrentBatch:
     def unfinished(self) -> UnfinishedRange:
         """The events from the first to the last one that the task has yet to take."""
         batch = self.batch
-        if not self.items:
+        if not self.items or not self.items[0].events:
             return UnfinishedRange(batch.source, batch.first_seq + batch.seen, batch.last_seq, batch.seq)
         return UnfinishedRange(
             batch.source, self.items[0].events[0].seq, self.items[-1].events[-1].seq, batch.seq
@@ -223,6 +223,7 @@ class TaskInputs(ABC):
 
     def _add(self, batch: Batch, stream_offset: StreamOffset) -> None:
         """Queue a batch that was read. What the reader reports about it becomes a work item before it."""
+        current = CurrentBatch(batch, stream_offset)
         if batch.has_reader_reports and batch.count and self._graph.spec.reads_progress:
             rewind = self._graph.rewind
             if rewind is None or rewind.is_reset or covered(rewind.passed, batch):
@@ -230,8 +231,14 @@ class TaskInputs(ABC):
                 self._batches.append(
                     CurrentBatch(structs.replace(batch, count=0), stream_offset, deque([item]))
                 )
-            batch = batch.without_reader_reports()
-        self._batches.append(CurrentBatch(batch, stream_offset))
+            current.batch = batch.without_reader_reports()
+        self._batches.append(current)
+
+    def _skipped_item(self, batch: Batch, times_ns: list[int]) -> WorkItem:
+        """Return the work item with the gap of the events that a seek to an event time leaves out."""
+        is_start = all(rule.is_start for rule in self._graph.commands.skip_rules)
+        gap = Gap("before_start" if is_start else "lost", min(times_ns), max(times_ns))
+        return WorkItem([], action=partial(self._push_report, structs.replace(batch, gaps=(gap,)), b""))
 
     def _push_report(self, batch: Batch, content: bytes) -> None:
         """Deliver what the reader reports about a batch, and then any progress of its producer."""
@@ -422,8 +429,9 @@ class TaskInputs(ABC):
     def _check_retention(self, replay: Rewind) -> None:
         replay.check_retention(self.reader.route_states, self._graph.is_replayed_input)
 
-    def _selected(self, batch: Batch, decoded: DecodedBatch) -> DecodedBatch:
-        """Return a batch without the events that a rewind or a seek leaves out."""
+    def _selected(self, current: CurrentBatch, decoded: DecodedBatch) -> DecodedBatch:
+        """Return a batch without the events that a rewind or a seek leaves out, and queue a seek's gap."""
+        batch = current.batch
         graph = self._graph
         rewind = graph.rewind
         if not (rewind or graph.backfill or graph.commands.skip_rules or graph.head.marks.recomputed):
@@ -439,6 +447,9 @@ class TaskInputs(ABC):
         if rewind is None or rewind.is_reset:
             omitted, count = skipped_numbers(graph.commands.skip_rules, batch, events)
             graph.counters[SKIPPED_BY_TIME] += count
+            if count and graph.spec.reads_progress:
+                times_ns = [event.time for event in events if event.seq in omitted]
+                current.items = deque([self._skipped_item(batch, times_ns)])
             graph.head.marks.add_inputs(events)
         else:
             omitted = self._not_passed(rewind, batch)
@@ -488,7 +499,7 @@ class TaskInputs(ABC):
         batch = current.batch
         graph = self._graph
         route = self._routes.given(batch.route)
-        items = self.superseded.events(batch, route, self._selected(batch, decoded).items)
+        items = self.superseded.events(batch, route, self._selected(current, decoded).items)
         events = 0
         usable = 0
         for item in items:
@@ -511,8 +522,8 @@ class TaskInputs(ABC):
         if decoded.error and graph.spec.reads_progress:
             report = Report().gap(Gap("dead_letter", None, batch.stored_ns)).encode()
             self._push_all([RouteReport(batch.route, batch.producer, report)])
-        current.items = deque(items)
-        if not items:
+        current.items = deque([*(current.items or ()), *items])
+        if not current.items:
             self._finish(current)
 
     def count_skipped(self, count: int) -> None:

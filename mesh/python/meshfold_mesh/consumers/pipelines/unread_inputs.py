@@ -7,9 +7,10 @@ The graph saves what it holds back, so a run that ends in between is continued b
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Container, Mapping
+from typing import Any, Final
 
+from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
@@ -24,6 +25,7 @@ from meshfold_mesh.log.reading.unread_events import (
     release_report,
 )
 from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_native import Report
 
 __all__ = ("UnreadInputs",)
 
@@ -88,13 +90,25 @@ class UnreadInputs:
         await asyncio.wait([self._reading], timeout=TURN_S)
         if not self._reading.done():
             return False
-        self._events = UnreadEvents(inputs, self._reading.result())
+        times = self._reading.result()
+        self._events = UnreadEvents(inputs, times)
         self._reading = None
         self._is_due = False
         self._read_at_ns = batch.stored_ns
         held = set(self._events.routes)
         self.reports = self._events.first_reports + [old for old in self._releases() if old.route not in held]
+        self.reports += self._awaited(times.producers)
         return True
+
+    def _awaited(self, stored: Mapping[Route[Any], Container[bytes]]) -> list[RouteReport]:
+        """Return the reports that let a rewind wait for the offline producers without stored events."""
+        rewind = self._graph.rewind
+        finder = RouteFinder(self._graph.spec.inputs)
+        return [
+            RouteReport(route, producer, Report().backlog(0).encode())
+            for address, producer in (rewind.awaited if rewind else ())
+            if (route := finder.get(address)) is not None and producer not in stored.get(route, ())
+        ]
 
     def _releases(self) -> list[RouteReport]:
         finder = RouteFinder(self._graph.spec.inputs)
@@ -117,9 +131,9 @@ class UnreadInputs:
     def release(self) -> None:
         """Record that nothing is left to read."""
         if self._events is not None or self._is_due:
+            self.reports = (self._awaited({}) if self._is_due else []) + self._releases()
             self._events = None
             self._is_due = False
-            self.reports = self._releases()
             if not self.reports:
                 self.pushed()
 
@@ -127,6 +141,8 @@ class UnreadInputs:
         """Record that the graph has got `reports`."""
         head = self._graph.head
         self.reports = []
+        if self._graph.rewind is not None:
+            self._graph.rewind.awaited = []
         head.is_replaying = self._events is not None
         head.held = [] if self._events is None else [route.address for route in self._events.routes]
 

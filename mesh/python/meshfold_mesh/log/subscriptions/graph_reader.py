@@ -33,6 +33,9 @@ from meshfold_mesh.log.supersessions import KEEP_ORIGINS_NS
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
+    Gap,
+    Report,
+    batch_times,
     keep_origins,
     limit_report,
     runs_since,
@@ -123,6 +126,7 @@ class GraphReader(DurableReader):
             self._drop(batch, "link_loss", -batch.count)
         done = batch.seen
         try:
+            await self._report_skipped(batch)
             for start, end in self._selected(batch):
                 done = max(done, start)
                 while done < end:
@@ -139,6 +143,12 @@ class GraphReader(DurableReader):
         except DecodeError:
             self._refusals.reject("batch", self.route.text)
             self._drop(batch, "link_loss", batch.count - done)
+
+    async def _report_skipped(self, batch: Batch) -> None:
+        until_ns = self._skips_until_ns
+        if until_ns is not None and self._reads_progress and batch_times(batch.meta)[2] < until_ns:
+            content = Report().gap(Gap("before_start", 0, until_ns - 1)).encode()
+            await self._push_reports(batch, [RouteReport(batch.route, batch.producer, content)])
 
     async def _take_report(self, report: Batch) -> None:
         """Deliver a progress report. The graph has processed the events before it."""

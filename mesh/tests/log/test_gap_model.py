@@ -1,0 +1,121 @@
+"""The gaps of a reader agree with the set of events that it lacks, through losses, refills and crashes."""
+
+from __future__ import annotations
+
+import random
+from typing import Any, cast
+
+import pytest
+
+import meshfold as mf
+from meshfold_core.model.registry import FrameKind
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.log.client.entry_reader import StreamMessage
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader
+from meshfold_mesh.log.offset import ReaderOffset, UnfinishedRange
+from meshfold_mesh.log.position import ProducerPosition
+from meshfold_mesh.log.reading.deduplicator import Deduplicator
+from meshfold_mesh.log.reading.gap_detector import REFILL_NS
+from meshfold_security import Header, Opened
+
+ROUTE = mf.route("edge/line/count", int, retention="1d")
+SECOND = 10**9
+
+
+class Writer:
+    """Writes one frame a second. Its events have the time of their frame."""
+
+    def __init__(self) -> None:
+        self.position = ProducerPosition()
+        self.run = 1
+        self.seq = 0
+        self.now_ns = 0
+
+    def restart(self) -> None:
+        self.run += 1
+        self.seq = 0
+
+    def frame(self, count: int) -> Opened:
+        self.now_ns += SECOND
+        run = self.run.to_bytes(8)
+        first = self.seq + 1 if count else 1
+        meta = EntryHeader(position=self.position.before(run, first) if count else self.position).wrap(b"")
+        if count:
+            self.seq += count
+            self.position = self.position.after(run, self.seq, self.now_ns, self.now_ns)
+        hlc = self.now_ns // 10**6 << 16
+        schema = ROUTE.schema.id if count else PROGRESS_SCHEMA
+        header = Header(0, FrameKind.EVENT, count, b"", b"writer..", run, first, 0, 0, 0, hlc, 0, 0, schema)
+        return Opened(header, cast("Any", None), meta, b"")
+
+
+class Reader:
+    def __init__(self, chance: random.Random) -> None:
+        self.chance = chance
+        self.offset = ReaderOffset(began_ns=1)
+        self.entry = StreamMessage(0, 100 * SECOND, "", b"", {}, 0)
+        self.watermark_ns = 0
+        self.gaps: dict[int, range] = {}
+        self.is_missing = False
+
+    def _read(self, frame: Opened) -> Batch | None:
+        deduplicator = Deduplicator(self.offset, lambda *_: None, lasting=False)
+        deduplicator.gaps.keeps_states = True
+        return deduplicator.add(self.entry, ROUTE, frame, b"")
+
+    def read(self, frame: Opened, after_ns: int = 1) -> None:
+        self.entry = self.entry._replace(seq=self.entry.seq + 1, time_ns=self.entry.time_ns + after_ns)
+        if self.chance.random() < 0.3 and (batch := self._read(frame)):
+            # It crashes after a checkpoint that does not cover the batch.
+            events = [UnfinishedRange(batch.source, batch.first_seq, batch.last_seq, batch.seq)]
+            saved = self.offset.without(self.offset.stream_offset, events[: batch.count])
+            saved.restore_producers([batch])
+            self.offset = saved.copy()
+        if (batch := self._read(frame)) is None:
+            return
+        for gap in batch.gaps:
+            assert gap.is_filled == (gap.id in self.gaps) and gap.until_ns is not None
+            if not self.gaps.pop(gap.id, None):
+                self.gaps[gap.id] = range(self.watermark_ns + 1, gap.until_ns + 1)
+        self.is_missing = self.is_missing if batch.is_missing is None else batch.is_missing
+        self.watermark_ns = max(self.watermark_ns, time_of(frame))
+
+    def compare(self, lost: list[Opened]) -> None:
+        times_ns = [time_of(frame) for frame in lost if frame.header.n_events]
+        assert all(any(time_ns in gap for gap in self.gaps.values()) for time_ns in times_ns)
+        assert all(any(time_ns in gap for time_ns in times_ns) for gap in self.gaps.values())
+
+
+def time_of(frame: Opened) -> int:
+    return (frame.header.hlc >> 16) * 10**6
+
+
+@pytest.mark.parametrize("order", ["forward", "backward", "random"])
+def test_exactly_the_missing_events_are_in_gaps(order: str) -> None:
+    for seed in range(100):
+        print("seed", seed)
+        chance = random.Random(seed)
+        writer = Writer()
+        reader = Reader(chance)
+        lost: list[Opened] = []
+        for _ in range(20):
+            if chance.random() < 0.2:
+                writer.restart()
+            frame = writer.frame(chance.randrange(3))
+            if chance.random() < 0.4:
+                lost.append(frame)
+                continue
+            for _ in range(chance.choice([1, 1, 2])):
+                reader.read(frame)
+                reader.compare(lost)
+        reader.read(writer.frame(0))
+        for _ in range(chance.choice([len(lost), len(lost) // 2])):
+            index = {"forward": 0, "backward": -1, "random": chance.randrange(len(lost))}[order]
+            reader.read(frame := lost.pop(index))
+            reader.compare(lost)
+            assert reader.is_missing or not frame.header.n_events
+        reader.read(writer.frame(0))
+        assert reader.is_missing == bool(reader.gaps)
+        reader.read(writer.frame(1), REFILL_NS)
+        assert not reader.is_missing
+        reader.compare(lost)
