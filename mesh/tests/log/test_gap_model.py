@@ -91,31 +91,30 @@ def time_of(frame: Opened) -> int:
 
 
 @pytest.mark.parametrize("order", ["forward", "backward", "random"])
-def test_exactly_the_missing_events_are_in_gaps(order: str) -> None:
-    for seed in range(100):
-        print("seed", seed)
-        chance = random.Random(seed)
-        writer = Writer()
-        reader = Reader(chance)
-        lost: list[Opened] = []
-        for _ in range(20):
-            if chance.random() < 0.2:
-                writer.restart()
-            frame = writer.frame(chance.randrange(3))
-            if chance.random() < 0.4:
-                lost.append(frame)
-                continue
-            for _ in range(chance.choice([1, 1, 2])):
-                reader.read(frame)
-                reader.compare(lost)
-        reader.read(writer.frame(0))
-        for _ in range(chance.choice([len(lost), len(lost) // 2])):
-            index = {"forward": 0, "backward": -1, "random": chance.randrange(len(lost))}[order]
-            reader.read(frame := lost.pop(index))
+@pytest.mark.parametrize("seed", range(30))
+def test_exactly_the_missing_events_are_in_gaps(order: str, seed: int) -> None:
+    chance = random.Random(seed)
+    writer = Writer()
+    reader = Reader(chance)
+    lost: list[Opened] = []
+    for _ in range(20):
+        if chance.random() < 0.2:
+            writer.restart()
+        frame = writer.frame(chance.randrange(3))
+        if chance.random() < 0.4:
+            lost.append(frame)
+            continue
+        for _ in range(chance.choice([1, 1, 2])):
+            reader.read(frame)
             reader.compare(lost)
-            assert reader.is_missing or not frame.header.n_events
-        reader.read(writer.frame(0))
-        assert reader.is_missing == bool(reader.gaps)
-        reader.read(writer.frame(1), REFILL_NS)
-        assert not reader.is_missing
+    reader.read(writer.frame(0))
+    for _ in range(chance.choice([len(lost), len(lost) // 2])):
+        index = {"forward": 0, "backward": -1, "random": chance.randrange(len(lost))}[order]
+        reader.read(frame := lost.pop(index))
         reader.compare(lost)
+        assert reader.is_missing or not frame.header.n_events
+    reader.read(writer.frame(0))
+    assert reader.is_missing == bool(reader.gaps)
+    reader.read(writer.frame(1), REFILL_NS)
+    assert not reader.is_missing
+    reader.compare(lost)

@@ -171,7 +171,7 @@ async def test_only_the_window_that_reaches_before_the_start_is_tainted(
         start = datetime.fromtimestamp(time.time() - 0.5, UTC)
         await truck.publish(FLEET.of("truck-1"), litres, until="broker")
     windows = office.pipe(FLEET).window(width="4s", aggregate=mf.sum_())
-    results = windows.events(since="last" if since == "last" else start)
+    results = windows.stream(since="last" if since == "last" else start).events()
     first = await anext(results)
     await truck.publish(FLEET.of("truck-1"), 4)
     got = [(event.value, "STATE_PARTIAL" in event.taints) for event in (first, await anext(results))]
