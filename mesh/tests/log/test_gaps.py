@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import random
+import shutil
 import time
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import meshfold as mf
 from mesh.tests.log.test_progress_reports import read
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.store_faults import api
+from meshfold.core import FlowPolicy
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import EntryReader, StreamMessage
 from meshfold_mesh.log.entry import pack, unpack
+from meshfold_mesh.log.writing import sealing_queue
 from meshfold_security import Header
 
 pytestmark = pytest.mark.slow
@@ -79,7 +86,7 @@ async def test_a_random_entry_that_vanishes_taints_only_its_result(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, writer: str, seed: int
 ) -> None:
     async def copier_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(FLEET.of("truck-1")).map(int).into(COPIES, failover="failover" in writer)
+        node.pipe(FLEET.of("truck-1")).into(COPIES, failover="failover" in writer)
 
     mesh = simulated_mesh
     is_task = writer.startswith("task")
@@ -170,12 +177,60 @@ async def test_only_the_window_that_reaches_before_the_start_is_tainted(
         await mesh.advance(1)
         start = datetime.fromtimestamp(time.time() - 0.5, UTC)
         await truck.publish(FLEET.of("truck-1"), litres, until="broker")
-    windows = office.pipe(FLEET).window(width="4s", aggregate=mf.sum_())
-    results = windows.stream(since="last" if since == "last" else start).events()
+    output = mf.route("office/tank/sums", int)
+    office.graph.pipe(FLEET).window(width="4s", aggregate=mf.sum_()).map(int).into(output)
+    results = office.graph.stream(output)
+    office.read(FLEET, since="last" if since == "last" else start)
     first = await anext(results)
     await truck.publish(FLEET.of("truck-1"), 4)
     got = [(event.value, "STATE_PARTIAL" in event.taints) for event in (first, await anext(results))]
     assert got == [(2, True), (4, False)]
+
+
+async def test_results_wait_for_a_refill(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    hub = mesh.node("hub")
+    assert hub is not None
+    truck = await mesh.start("truck-1")
+    for litres in (1, 2, 3):
+        await truck.publish(FLEET.of("truck-1"), litres, until="broker")
+        await mesh.advance(4)
+    await mesh.advance(10)
+    second = (await read(truck, ReaderOffset(), FLEET.of("truck-1"), own=False, progress=False))[1]
+    with mesh.disconnect("truck-1"):
+        await Reply(api(hub, "MSG.DELETE", seq=second.seq), parts_of(hub).scope.loop)
+        office = await mesh.start(summing(FLEET, "4s"))
+        await mesh.skip("10m")
+        await mesh.advance(10)
+        assert await sums(office) in ([], [1])
+    assert await wait_for_sums(mesh, office, 3) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("fault", ["new disk", "full queue"])
+async def test_events_that_never_reach_the_store_are_a_gap(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setattr(sealing_queue, "TAP_EVENTS_MAX", 2)
+    mesh = simulated_mesh
+    r = FLEET.of("truck-1")
+    office, truck = await mesh.start(summing(FLEET, "2m"), "truck-1")
+    truck.share(r, flow=FlowPolicy(overflow="drop_newest"))
+    truck.graph.publish(r, 1)
+    await mesh.advance(10)
+    if fault == "full queue":
+        truck.graph.publish_many(r, [1, 1, 1])
+    else:
+        folder = mesh.folder("truck-1")
+        with mesh.disconnect("truck-1"):
+            await truck.publish(r, 1)
+            mesh.kill(truck)
+        files = list(folder.rglob("durable*"))
+        assert files
+        for path in files:
+            (shutil.rmtree if path.is_dir() else Path.unlink)(path)
+        truck = await mesh.start("truck-1")
+        await truck.publish(r, 1)
+    assert await wait_for_sums(mesh, office, 1) == ["tainted"]
 
 
 async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_mesh: SimulatedMesh) -> None:

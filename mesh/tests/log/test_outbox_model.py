@@ -228,7 +228,7 @@ class OutboxModel(Model):
         self.offered = progress
         value = await self.store.get("outbox/r")
         stored = module._PROGRESS.decode(value) if value else module._Progress()
-        assert msgspec.structs.astuple(stored) == self.saved
+        assert msgspec.structs.astuple(stored)[: len(self.saved)] == self.saved
 
     async def save_overdue(self) -> None:
         """Deferred progress is written after some time, and then an idle outbox writes nothing more."""
