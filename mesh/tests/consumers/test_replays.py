@@ -146,14 +146,25 @@ async def test_a_truck_that_has_joined_late_keeps_no_earlier_window_open(
     start = int(time.time()) - 3600
     for minute in range(60):
         for truck in (first, second)[: 1 + (minute >= 55)]:
-            readings = [(1.0, {"time": (start + 60 * minute + at) * SECOND}) for at in range(60)]
+            readings: list[tuple[float, Any]] = [
+                (1.0, {"time": (start + 60 * minute + at) * SECOND}) for at in range(60)
+            ]
             await truck.append(FUEL.of(truck.name), readings)
         await mesh.advance(7)
     taken: list[float] = []
     taken_at_results: list[int] = []
-    fleet = office.pipe(FUEL).map(lambda litres: taken.append(litres) or litres).key_by(lambda _: "fleet")
+
+    def take(litres: float) -> float:
+        taken.append(litres)
+        return litres
+
+    def record(total: float) -> float:
+        taken_at_results.append(len(taken))
+        return total
+
+    fleet = office.pipe(FUEL).map(take).key_by(lambda _: "fleet")
     sums = fleet.window(width="1m", aggregate=mf.sum_())
-    sums.map(lambda total: taken_at_results.append(len(taken)) or total).into(TOTALS)
+    sums.map(record).into(TOTALS)
     await mesh.until(lambda: len(taken) == 65 * 60)
     assert taken_at_results[0] < 55 * 60
 

@@ -16,7 +16,6 @@ import meshfold as mf
 from mesh.tests.log.test_progress_reports import read
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.store_faults import api
-from meshfold.core import FlowPolicy
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.log import ReaderOffset
@@ -214,11 +213,14 @@ async def test_events_that_never_reach_the_store_are_a_gap(
     mesh = simulated_mesh
     r = FLEET.of("truck-1")
     office, truck = await mesh.start(summing(FLEET, "2m"), "truck-1")
-    truck.share(r, flow=FlowPolicy(overflow="drop_newest"))
+    truck.share(r)
     truck.graph.publish(r, 1)
     await mesh.advance(10)
     if fault == "full queue":
-        truck.graph.publish_many(r, [1, 1, 1])
+        # An operator cannot wait for room.
+        bursts = mf.route("truck-1/tank/bursts", int)
+        truck.graph.pipe(bursts).flat_map(lambda count: [1] * count).into(r)
+        truck.graph.publish(bursts, 9)
     else:
         folder = mesh.folder("truck-1")
         with mesh.disconnect("truck-1"):
