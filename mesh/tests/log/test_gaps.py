@@ -211,7 +211,7 @@ async def test_events_that_never_reach_the_store_are_a_gap(
 ) -> None:
     monkeypatch.setattr(sealing_queue, "TAP_EVENTS_MAX", 2)
     mesh = simulated_mesh
-    r = FLEET.of("truck-1")
+    r = FLEET.of("truck-1").with_options(max_age="1s")
     office, truck = await mesh.start(summing(FLEET, "2m"), "truck-1")
     truck.share(r)
     truck.graph.publish(r, 1)

@@ -16,7 +16,7 @@ from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, RETIREMENT_SEQ, EntryHeader, Sections, pack
 from meshfold_mesh.protocol.retirements import RETIREMENTS, Retirements
 from meshfold_mesh.protocol.store import Retention
-from meshfold_native import end_report
+from meshfold_native import end_report, report_gaps
 
 pytestmark = pytest.mark.slow
 
@@ -92,11 +92,20 @@ async def test_a_writer_cannot_retire_another(simulated_mesh: SimulatedMesh) -> 
     assert parts_of(office).diagnostics.refusals.rejected["role"] == 1
 
 
+def hostile_report() -> bytes:
+    """Return 2**14 expected producers and 2**15 ends. Quadratic work would exceed the timeout."""
+    end = end_report()[2:]
+    expected = (end_report([number.to_bytes(8)])[2:].removesuffix(end) for number in range(2**14))
+    content = b"\0\x80\x80\x03" + b"".join(expected) + end * 2**15
+    assert report_gaps(content, bytes(8), None) == []
+    return content
+
+
 async def test_no_result_waits_for_what_a_retired_node_has_reported(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     office, truck, stolen = await mesh.start("office", "truck-1", "truck-2")
     office.pipe(FLEET).key_by(lambda _: "fleet").window(width="4s", aggregate=mf.sum_()).map(int).into(SUMS)
-    await store_report(stolen, FLEET.of("truck-2"), 1, end_report([b"invented"]))
+    await store_report(stolen, FLEET.of("truck-2"), 1, hostile_report())
     mesh.kill(stolen)
     await mesh.command("node retire truck-2")
     await mesh.advance(10)

@@ -38,7 +38,6 @@ FREQUENT_QUERIES: Final = frozenset(
         "log_watch",
         "durable_prove",
         "durable_groups",
-        "durable_retired",
         "durable_generation",
         "durable_check",
         "durable_acknowledge",
