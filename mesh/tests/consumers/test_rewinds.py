@@ -53,9 +53,10 @@ def at(second: int) -> datetime:
     return YESTERDAY + timedelta(seconds=second)
 
 
-async def results(plant: Plant) -> list[mf.Event[Any]]:
+async def results(plant: Plant, *, has_expired: bool = False) -> list[mf.Event[Any]]:
     histories = [await plant.source.history(route) for route in OUTPUTS]
-    assert not any(history.gaps for history in histories)
+    reasons = {gap.reason for history in histories for gap in history.gaps}
+    assert reasons == ({"before_start"} if has_expired else set())
     return [event for history in histories for event in history]
 
 
@@ -168,7 +169,8 @@ async def test_an_unchanged_operator_keeps_the_state_of_expired_events(plant: Pl
     await plant.deploy(version(numbers, "8s", reset_state=True))
     await plant.store([1], numbers)
     await plant.has([1, 2, 3, 4, 5, 6, 7])
-    partial = {event.route for event in await results(plant) if Taint.STATE_PARTIAL in event.taints}
+    events = await results(plant, has_expired=True)
+    partial = {event.route for event in events if Taint.STATE_PARTIAL in event.taints}
     assert SUMS in partial
     assert RESULTS not in partial
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -46,7 +47,7 @@ class Writer:
         hlc = self.now_ns // 10**6 << 16
         schema = ROUTE.schema.id if count else PROGRESS_SCHEMA
         header = Header(0, FrameKind.EVENT, count, b"", b"writer..", run, first, 0, 0, 0, hlc, 0, 0, schema)
-        return Opened(header, cast("Any", None), meta, b"")
+        return Opened(header, cast("Any", SimpleNamespace(name="edge")), meta, b"")
 
 
 class Reader:

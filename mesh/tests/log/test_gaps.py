@@ -9,6 +9,7 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,12 +17,13 @@ import meshfold as mf
 from mesh.tests.log.test_progress_reports import read
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.store_faults import api
+from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import EntryReader, StreamMessage
+from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import pack, unpack
-from meshfold_mesh.log.writing import sealing_queue
 from meshfold_security import Header
 
 pytestmark = pytest.mark.slow
@@ -205,22 +207,21 @@ async def test_results_wait_for_a_refill(simulated_mesh: SimulatedMesh) -> None:
     assert await wait_for_sums(mesh, office, 3) == [1, 2, 3]
 
 
-@pytest.mark.parametrize("fault", ["new disk", "full queue"])
+@pytest.mark.parametrize("fault", ["new disk", "too large"])
 async def test_events_that_never_reach_the_store_are_a_gap(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.setattr(sealing_queue, "TAP_EVENTS_MAX", 2)
     mesh = simulated_mesh
-    r = FLEET.of("truck-1").with_options(max_age="1s")
+    r = FLEET.of("truck-1")
     office, truck = await mesh.start(summing(FLEET, "2m"), "truck-1")
     truck.share(r)
     truck.graph.publish(r, 1)
     await mesh.advance(10)
-    if fault == "full queue":
-        # An operator cannot wait for room.
-        bursts = mf.route("truck-1/tank/bursts", int)
-        truck.graph.pipe(bursts).flat_map(lambda count: [1] * count).into(r)
-        truck.graph.publish(bursts, 9)
+    if fault == "too large":
+        with monkeypatch.context() as patch:
+            patch.setattr(DurableLog, "seal", Mock(side_effect=TooLarge("the batch is too large")))
+            with pytest.raises(QueueFull):
+                await truck.publish(r, 1)
     else:
         folder = mesh.folder("truck-1")
         with mesh.disconnect("truck-1"):

@@ -7,7 +7,7 @@ from __future__ import annotations
 import math
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -30,7 +30,7 @@ from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.lookback import lookbacks, rebuilt_from
+from meshfold_mesh.consumers.pipelines.lookback import lookbacks, rebuilt_from, window_ns
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
@@ -46,6 +46,7 @@ from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER, STATE_ID_BYTES
 from meshfold_native import (
+    Gap,
     batch_times,
     declare,
     event_gap,
@@ -342,6 +343,20 @@ class TaskGraph:
         spec = self.spec
         inputs = (*spec.inputs, *spec.live_inputs)
         return lookbacks(Dependencies(self.graph), inputs, spec.outputs, rewind.kept, retained_ns)
+
+    def without_kept_results(self, gaps: Iterable[Gap]) -> Iterator[Gap]:
+        """Yield the gaps of a rewind. Expired input is no gap for the results that it keeps."""
+        assert self.rewind is not None
+        since_ns = self.rewind.since_ns
+        if self.rewind.is_silent:
+            since_ns = min((ns + 1 for ns in self.head.marks.newest.values()), default=None)
+        for gap in gaps:
+            if since_ns is None or gap.cause != "before_start" or gap.until_ns is None:
+                yield gap
+            elif gap.until_ns + window_ns(self.graph) >= since_ns:
+                yield Gap(
+                    gap.cause, min(since_ns, gap.until_ns), gap.until_ns, id=gap.id, is_filled=gap.is_filled
+                )
 
     def _inputs_of_rebuilt(self, rewind: Rewind) -> list[set[Route[Any]]]:
         graph = Dependencies(self.graph)

@@ -248,6 +248,8 @@ class TaskInputs(ABC):
             if rewind is not None and not rewind.is_reset:
                 # The next run continues from another offset, whose reader would never end the wait.
                 batch = structs.replace(batch, is_missing=None)
+            if rewind is not None and batch.gaps:
+                batch = structs.replace(batch, gaps=tuple(self._graph.without_kept_results(batch.gaps)))
             self._push_all(RouteReport(batch.route, *report) for report in batch.reader_reports())
         try:
             if content:
