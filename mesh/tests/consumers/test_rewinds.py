@@ -56,7 +56,7 @@ def at(second: int) -> datetime:
 async def results(plant: Plant, *, has_expired: bool = False) -> list[mf.Event[Any]]:
     histories = [await plant.source.history(route) for route in OUTPUTS]
     reasons = {gap.reason for history in histories for gap in history.gaps}
-    assert reasons == ({"before_start"} if has_expired else set())
+    assert reasons == ({"tainted"} if has_expired else set())
     return [event for history in histories for event in history]
 
 
