@@ -305,6 +305,8 @@ class WindowCounts:
     due_ns: int = 0
     #: whether that result may be provisional, because an origin is still behind
     may_wait: bool = False
+    #: whether a faulty origin may have gaps
+    may_be_partial: bool = False
     late: int = 0
 
 

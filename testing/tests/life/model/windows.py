@@ -15,6 +15,7 @@ _TAINTS = ("STATE_PARTIAL", "DELIVERY_DROPPED")
 def check_windows(history: History) -> Iterator[Violation]:
     for consumer, counts in history.windows.items():
         expected = _expected(counts)
+        permitted = {"STATE_PARTIAL"} if counts.may_be_partial else set[str]()
         final: set[tuple[str, int]] = set()
         for update in counts.updates.values():
             window = (update.key, update.time_ns)
@@ -22,7 +23,7 @@ def check_windows(history: History) -> Iterator[Violation]:
                 yield Violation("updated after final", consumer, str(update))
             if update.is_final and update.value != expected[window]:
                 yield Violation("wrong window", consumer, f"{update} instead of {expected[window]}")
-            if any(taint in _TAINTS for taint in update.taints):
+            if set(update.taints).intersection(_TAINTS) - permitted:
                 yield Violation("tainted window", consumer, str(update))
             if update.is_final:
                 final.add(window)

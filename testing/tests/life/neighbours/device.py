@@ -3,7 +3,7 @@
 The honest party is the node `tracker`. It publishes on two routes of the fleet: at once for its `gps`, and
 after long outages for its `trailer`. It reads the whole fleet with a handler, a stream and two pipelines.
 One counts the events of each device in windows. The other counts the honest events of all devices, so the bad
-device may delay its final results, but must not change them.
+device may delay its final results, and taint them with its dead letters, but must not change their values.
 """
 
 from __future__ import annotations
@@ -109,7 +109,9 @@ class BadDevice(Neighbour):
         self._invents_origins = self.dice.random() < 0.5
         self._by_device = self.history.windows[WINDOWS] = WindowCounts(WIDTH_NS)
         # An invented origin never advances again, so it counts for eight days.
-        self._total = self.history.windows[TOTAL] = WindowCounts(WIDTH_NS, may_wait=self._invents_origins)
+        self._total = self.history.windows[TOTAL] = WindowCounts(
+            WIDTH_NS, may_wait=self._invents_origins, may_be_partial=True
+        )
         self._is_finishing = False
         self._is_repaired = False
         self._has_finished = False
@@ -149,6 +151,8 @@ class BadDevice(Neighbour):
                 if self._is_repaired:
                     for route in routes:
                         await node.publish(route, {"km": 1}, time=time.time_ns())
+                    # Each device that it has named is an origin.
+                    await node.publish(routes[0], {"km": 1}, time=time.time_ns(), device=OWN_DEVICE)
                 elif clock != SILENT:
                     await self._misbehave(node, routes, CLOCKS[clock](broke_ns, time.time_ns() - broke_ns))
             await asyncio.sleep(TICK_S)
