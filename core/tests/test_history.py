@@ -62,18 +62,30 @@ def speeds(*samples: tuple[str, int, float]) -> mf.History[float]:
 
 def test_each_field_is_a_column_of_its_type() -> None:
     frame = polars.DataFrame(trips())
-    assert frame.columns == ["time", "device", "key", "km", "began", "fare", "stops", "driver"]
+    assert frame.columns == [
+        "time",
+        "device",
+        "key",
+        "km",
+        "began",
+        "fare",
+        "stops",
+        "driver",
+        "state_partial",
+    ]
     assert frame["time"].dtype == polars.Datetime("ns", "UTC")
     assert frame.drop("time", "device").rows() == [
-        ("k", 1.0, NOON, Decimal(4), [], None),
-        (None, 2.5, NOON, Decimal("9.5"), ["a", "b"], "ada"),
+        ("k", 1.0, NOON, Decimal(4), [], None, False),
+        (None, 2.5, NOON, Decimal("9.5"), ["a", "b"], "ada", False),
     ]
 
 
 def test_an_empty_history_has_the_same_columns() -> None:
     empty = mf.History(TRIPS, []).to_arrow().schema
+    readings = mf.History(TRIPS, [event for event in trips() if not event.parents])
+    assert len(readings) == 1
     assert {field.name: field.type for field in empty} == {
-        field.name: field.type for field in trips().to_arrow().schema
+        field.name: field.type for field in readings.to_arrow().schema
     }
 
 

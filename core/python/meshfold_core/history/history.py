@@ -21,7 +21,7 @@ from meshfold_core.durations import EventDuration, event_ns
 from meshfold_core.history.backtest import run_backtest
 from meshfold_core.history.differences import ResultDifference, differences_of
 from meshfold_core.history.gap import Gap
-from meshfold_core.history.layout import Layout
+from meshfold_core.history.layout import Layout, sample_of
 from meshfold_core.history.writer import HistoryWriter
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
@@ -100,7 +100,7 @@ class History(Generic[T]):
         """
         from meshfold_core.history.table import table_of
 
-        return table_of(Layout(self.route.schema, next(iter(self._events), None)), self._events)
+        return table_of(Layout(self.route.schema, sample_of(self._events)), self._events)
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         return self.to_arrow().__arrow_c_stream__(requested_schema)

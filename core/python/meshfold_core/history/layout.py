@@ -20,7 +20,7 @@ from meshfold_core.schema import Schema
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_core.schema.json_shape import Shape, alternatives
 
-__all__ = ("Layout", "choices", "record_fields")
+__all__ = ("Layout", "choices", "record_fields", "sample_of")
 
 _log = get_logger("meshfold")
 
@@ -64,6 +64,15 @@ def record_fields(members: Sequence[Shape], root: Shape) -> dict[str, Shape]:
     return {name: {"anyOf": known} for name, known in fields.items()}
 
 
+def _is_derived(event: Event[Any]) -> bool:
+    return event.operator is not None or bool(event.parents) or is_partial(event)
+
+
+def sample_of(events: Sequence[Event[Any]]) -> Event[Any] | None:
+    """Return the sample for a `Layout` of these events: the first derived one, or else the first."""
+    return next(filter(_is_derived, events), events[0] if events else None)
+
+
 class Layout:
     """The columns for a schema.
 
@@ -89,9 +98,7 @@ class Layout:
         self.provisional = (
             None if sample is None or sample.result_id is None else self.free_name("provisional")
         )
-        is_result = sample is not None and (
-            sample.operator is not None or bool(sample.parents) or is_partial(sample)
-        )
+        is_result = sample is not None and _is_derived(sample)
         #: the next one, or None if the events are not derived from others
         self.state_partial = self.free_name("state_partial") if is_result else None
         #: the last column of a file

@@ -15,7 +15,7 @@ from typing import IO, Any, Protocol, Self
 
 from meshfold_core.errors import ConfigError
 from meshfold_core.history.gap import Gap
-from meshfold_core.history.layout import Layout
+from meshfold_core.history.layout import Layout, sample_of
 from meshfold_core.history.text_files import CsvFile, JsonLinesFile
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
@@ -61,9 +61,7 @@ def write_events(
     file: IO[bytes], extension: str, route: Route[Any], events: Sequence[Event[Any]], gaps: Sequence[Gap]
 ) -> None:
     """Write events to an open file, in a format such as `csv`. It raises the errors of `HistoryWriter`."""
-    rows = _format_of(Path(f"events.{extension}"), route)(
-        file, Layout(route.schema, next(iter(events), None))
-    )
+    rows = _format_of(Path(f"events.{extension}"), route)(file, Layout(route.schema, sample_of(events)))
     if events:
         rows.write(events)
     rows.finish(gaps)
@@ -97,9 +95,9 @@ class HistoryWriter:
                 f"cannot write {self._path}: {error.strerror or error}", item=str(self._path)
             ) from None
 
-    def _begin(self, sample: Event[Any] | None) -> RowFile:
+    def _begin(self, events: Sequence[Event[Any]]) -> RowFile:
         if self._rows is None:
-            self._rows = self._format(self._file, Layout(self._route.schema, sample))
+            self._rows = self._format(self._file, Layout(self._route.schema, sample_of(events)))
         return self._rows
 
     def write(self, events: Sequence[Event[Any]]) -> None:
@@ -109,12 +107,12 @@ class HistoryWriter:
         """
         if events:
             with self._writing():
-                self._begin(events[0]).write(events)
+                self._begin(events).write(events)
 
     def finish(self, gaps: Sequence[Gap]) -> None:
         """Complete the file and rename it into place, replacing any existing file."""
         with self._writing():
-            rows = self._begin(None)
+            rows = self._begin(())
             self._rows = None
             rows.finish(gaps)
             self._file.flush()
