@@ -33,12 +33,12 @@ from mesh.tests.support.storing import (
     collect,
     consume,
     consume_all,
+    disable_clock_reports,
     eventually,
     grant,
     read_all,
     restart_server,
     store,
-    store_with_time,
     values,
 )
 from mesh.tests.support.voting import NAMES, Voters
@@ -349,11 +349,14 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
 
 
 @pytest.mark.real_server("the failures of the server's own store")
-async def test_a_member_can_neither_command_the_store_nor_change_another_route(mesh: LocalMesh) -> None:
+async def test_a_member_can_neither_command_the_store_nor_change_another_route(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disable_clock_reports(monkeypatch)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
         shared = edge.share(COUNTS)
         parts = parts_of(liar)
-        await store_with_time(edge, shared, 1)
+        await store(edge, shared, [1])
         await confirmed(shared)
         info = await api(hub, "INFO")
         victim = parts.connection.subjects.entries(COUNTS.address)

@@ -22,11 +22,11 @@ from mesh.tests.support.storing import (
     BLOBS,
     COUNTS,
     POLL_S,
+    disable_clock_reports,
     eventually,
     grant,
     read_all,
     store,
-    store_with_time,
     values,
 )
 from mesh.tests.support.voting import NAMES, Voters
@@ -144,10 +144,13 @@ async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_i
 
 
 @pytest.mark.real_server("what the server does with hostile messages")
-async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entries(mesh: LocalMesh) -> None:
+async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entries(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disable_clock_reports(monkeypatch)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = edge.share(COUNTS)
-        await store_with_time(edge, shared, 1)
+        await store(edge, shared, [1])
         await confirmed(shared)
         messages = (await api(hub, "INFO"))["state"]["messages"]
         subjects = parts_of(hub).connection.subjects

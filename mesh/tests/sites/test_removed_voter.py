@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import re
 import shutil
 from pathlib import Path
@@ -163,7 +164,6 @@ async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_tha
     fuel: list[int] = []
     engine.on(ORDERS.at_site("local"), name="orders")(lambda order: orders.append(order))
     office.on(FUEL.at_site("ship-1"), name="fuel")(lambda litres: fuel.append(litres))
-    # With times of their own, the events are followed by no progress reports, which would add keys.
     await engine.publish(FUEL, 1, time=1, until="replicated")
     with harbour.disconnect("relay"):
         await office.publish(ORDERS, "before", until="broker")
@@ -178,7 +178,12 @@ async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_tha
         assert await exposed_links(site) == [other]
 
     # The ship no longer sends keys that the thief can decrypt, or knows already.
-    before, after = (Voucher.check(bundle.voucher) for bundle in sent_bundles(ship, "local", FUEL.address))
+    bundles = sent_bundles(ship, "local", FUEL.address)
+    before, after = (Voucher.check(bundle.voucher) for bundle in bundles if bundle.events)
+    assert [raw for raw, _ in itertools.groupby(bundle.voucher for bundle in bundles)] == [
+        before.raw,
+        after.raw,
+    ]
     stolen = [thief.authority.issuer.enrol_private], mirror_of(FUEL.addr, "ship-1").addr
     assert before.open(*stolen) and before.vector < after.vector
     with pytest.raises(FrameRejected):

@@ -9,12 +9,15 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Event, Route, Schema, route
 from meshfold.mesh import Handler, Node, Publisher
 from meshfold.security import Capability, Grant
 from meshfold_core.model.registry import Action
+from meshfold_mesh.log.writing.progress_reporter import ProgressReporter
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
@@ -45,10 +48,9 @@ def consume(
     return node.on(r, name=name, **options)(append)
 
 
-async def store_with_time(node: Node, bridge: Publisher, item: Any) -> None:
-    """As `store`. The event has a time of its own, so no progress reports follow it."""
-    node.graph.publish(bridge.route, item, time=time.time_ns())
-    await bridge.reached("broker", WAIT_S)
+def disable_clock_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let quiet writers add nothing to the store, so that a test can count its messages."""
+    monkeypatch.setattr(ProgressReporter, "report_if_due", lambda _: False)
 
 
 def values(events: Iterable[Event[Any]]) -> list[Any]:
