@@ -45,7 +45,7 @@ def pairs(numbers: Iterable[int], swapped: int = 2) -> list[Input]:
         lambda joined: joined,
         lambda joined: joined.map(lambda pair: pair[0]).filter(value > 0),
         lambda joined: joined.lookup_join(THIRD, missing="none"),
-        lambda joined: joined.lookup_join(THIRD, missing="wait", wait=60.0),
+        lambda joined: joined.lookup_join(THIRD, missing="wait", wait="100ns"),
     ],
     ids=["nothing", "functions", "lookup", "waiting lookup"],
 )
@@ -55,6 +55,18 @@ def test_a_window_goes_on_after_a_pair_that_arrived_in_the_other_order(between: 
     graph.publish(THIRD, 0)
     operator = counted(between(graph.pipe(LEFT).interval_join(RIGHT, "5ns")), counts)
     publish(graph, pairs(range(51)))
+    assert counts == [10] * 5
+    assert operator.describe().dropped == {}
+
+
+def test_a_lookup_with_a_long_wait_passes_on_the_progress_of_a_join_every_second() -> None:
+    graph = Graph()
+    counts: list[int] = []
+    graph.publish(THIRD, 0)
+    joined = graph.pipe(LEFT).interval_join(RIGHT, "5ns")
+    operator = counted(joined.lookup_join(THIRD, missing="wait", wait=60.0), counts)
+    one_second_later = 100_000_001
+    publish(graph, pairs([*range(50), one_second_later]))
     assert counts == [10] * 5
     assert operator.describe().dropped == {}
 
