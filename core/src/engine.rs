@@ -39,6 +39,7 @@ use vectorized::Execution;
 use waiting::Waiting;
 
 mod actors;
+mod admission;
 mod adopt;
 mod blame;
 mod bound;

@@ -102,7 +102,6 @@ pub(crate) enum Run {
     Foreign(usize),
 }
 
-#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 #[allow(
     clippy::struct_excessive_bools,
     reason = "independent properties of its kind"
@@ -238,51 +237,8 @@ impl Node {
                 spec.name
             ));
         }
-        let mut stages = Vec::with_capacity(spec.stages.len());
-        for stage in &spec.stages {
-            let mut run = if stage.kind == "foreign" {
-                Run::Foreign(stage.function)
-            } else {
-                Run::Native(operator::build(&stage.kind, &stage.with)?)
-            };
-            let timed = matches!(&run, Run::Native(operator) if operator.timed());
-            let takes_events = matches!(&run, Run::Native(operator) if operator.takes_events());
-            let ports = match &run {
-                Run::Native(operator) => operator.ports().len(),
-                Run::Foreign(_) => 1,
-            };
-            let Some(flow) = Flow::of(&stage.kind, &stage.with, ports, takes_events) else {
-                return wrong(format!(
-                    "{} does not declare what it does to watermarks",
-                    stage.kind
-                ));
-            };
-            let gap_port = match &mut run {
-                Run::Native(operator) => {
-                    (0..ports).find(|port| operator.state_gaps(*port).is_some())
-                }
-                Run::Foreign(_) => None,
-            };
-            stages.push(Stage {
-                keying: (0..ports)
-                    .map(|port| Keying::of(&stage.kind, &stage.with, port))
-                    .collect(),
-                gap_port,
-                wants_gaps: false,
-                selects: selects(&stage.kind, &stage.with),
-                kind: stage.kind.clone(),
-                with: stage.with.to_string().into(),
-                run,
-                timed,
-                takes_events,
-                flow,
-                expires: expiry::applies(&stage.kind, &stage.with),
-                updates: Updates::of(&stage.kind, &stage.with),
-                may_drop: may_drop(&stage.kind, &stage.with),
-                later: None,
-                progress_tracker: None,
-            });
-        }
+        let stages = spec.stages.iter().map(Stage::build);
+        let stages = stages.collect::<Result<Vec<_>, _>>()?;
         let known = |place: usize| {
             let unknown = || {
                 BuildError(format!(
@@ -436,6 +392,49 @@ impl Node {
 }
 
 impl Stage {
+    fn build(stage: &StageSpec) -> Result<Self, BuildError> {
+        let mut run = if stage.kind == "foreign" {
+            Run::Foreign(stage.function)
+        } else {
+            Run::Native(operator::build(&stage.kind, &stage.with)?)
+        };
+        let timed = matches!(&run, Run::Native(operator) if operator.timed());
+        let takes_events = matches!(&run, Run::Native(operator) if operator.takes_events());
+        let ports = match &run {
+            Run::Native(operator) => operator.ports().len(),
+            Run::Foreign(_) => 1,
+        };
+        let Some(flow) = Flow::of(&stage.kind, &stage.with, ports, takes_events) else {
+            return Err(BuildError(format!(
+                "{} does not declare what it does to watermarks",
+                stage.kind
+            )));
+        };
+        let gap_port = match &mut run {
+            Run::Native(operator) => (0..ports).find(|port| operator.state_gaps(*port).is_some()),
+            Run::Foreign(_) => None,
+        };
+        Ok(Self {
+            keying: (0..ports)
+                .map(|port| Keying::of(&stage.kind, &stage.with, port))
+                .collect(),
+            gap_port,
+            wants_gaps: false,
+            selects: selects(&stage.kind, &stage.with),
+            kind: stage.kind.clone(),
+            with: stage.with.to_string().into(),
+            run,
+            timed,
+            takes_events,
+            flow,
+            expires: expiry::applies(&stage.kind, &stage.with),
+            updates: Updates::of(&stage.kind, &stage.with),
+            may_drop: may_drop(&stage.kind, &stage.with),
+            later: None,
+            progress_tracker: None,
+        })
+    }
+
     /// Whether its operator gets the progress of origins.
     pub(crate) fn takes_progress(&self) -> bool {
         self.flow == Flow::Take || self.expires

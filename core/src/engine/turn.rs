@@ -697,12 +697,11 @@ impl Engine {
             (Outcome::Value(value), Some(_)) => {
                 self.stack.push(Work::behind(id, stage, item.with(value)));
             }
-            (Outcome::Key(key, per_device), _) => match key.key() {
-                Some(key) => {
+            (Outcome::Key(key, per_device), _) => {
+                if let Some(key) = key.key() {
                     item.regroup(key, per_device);
                     self.stack.push(Work::behind(id, stage, item));
-                }
-                None => {
+                } else {
                     self.pass_failure(id, (stage, 0), &item.position());
                     self.fail_at(
                         id,
@@ -710,7 +709,7 @@ impl Engine {
                         "the partition key is not a text, int, float or bool".into(),
                     );
                 }
-            },
+            }
             (Outcome::Time(time), _) => {
                 item.time = time;
                 self.stack.push(Work::behind(id, stage, item));

@@ -7,16 +7,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::admission::admitted;
 use super::blame::about_result;
 use super::newest::last_of_keys;
 use super::turn::enter_remote;
 use super::{Engine, Kind, Outcome, TurnAction};
 use crate::event::Event;
-use crate::node::{self, Hop, Sink};
+use crate::node::{self, Sink};
 use crate::operator::chunk::Landing;
-use crate::operator::flow::Flow;
 use crate::operator::progress_tracker::Mark;
-use crate::operator::{Batch, Chunk, Column, Emitted, Item, MAIN, Out, Ran};
+use crate::operator::{Batch, Chunk, Column, Emitted, Item, MAIN, Ran};
 use crate::value::Value;
 
 /// Events, each with the index of the value in the run that caused it.
@@ -693,55 +693,6 @@ impl Engine {
             }
         }
         self.travel(*execution);
-    }
-}
-
-/// Return what enters a stage of the batches of a port.
-fn admitted(
-    stage: &mut node::Stage,
-    port: usize,
-    mut batches: Vec<Batch>,
-    out: &Out,
-) -> Vec<Batch> {
-    let has_gaps = |batch: &Batch| match batch {
-        Batch::Chunk(chunk) => stage.gap_behind(&chunk.common).is_some(),
-        Batch::Items(items) => items
-            .iter()
-            .any(|(_, item)| stage.gap_behind(item).is_some()),
-        Batch::Mark(_) => false,
-    };
-    if stage.wants_gaps && batches.iter().any(has_gaps) {
-        for batch in std::mem::take(&mut batches) {
-            if !has_gaps(&batch) {
-                batches.push(batch);
-                continue;
-            }
-            for (row, item) in batch.into_items() {
-                let gap = stage.gap_behind(&item);
-                batches.push(Batch::Items(vec![(row, item)]));
-                batches.extend(gap.map(|progress| Batch::Mark(Mark { row, progress })));
-            }
-        }
-    }
-    batches.retain_mut(|batch| {
-        if let Batch::Chunk(chunk) = batch
-            && chunk.keys.is_some()
-            && matches!(stage.flow, Flow::Merge | Flow::Combine | Flow::Retime)
-        {
-            *batch = Batch::Items(chunk.items());
-        }
-        match batch {
-            Batch::Chunk(chunk) => stage.admits(&mut chunk.common, out),
-            Batch::Items(items) => {
-                items.retain_mut(|(_, item)| stage.admits(item, out));
-                true
-            }
-            Batch::Mark(mark) => stage.hop(port, &mut mark.progress, out) != Hop::Stop,
-        }
-    });
-    match &mut stage.progress_tracker {
-        Some(tracker) if port == 0 => tracker.marked(batches),
-        _ => batches,
     }
 }
 

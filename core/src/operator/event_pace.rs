@@ -102,6 +102,10 @@ impl EventPace {
             period.last = period.first.saturating_add(ns - 1).min(NOTHING - 1);
         }
         let last = period.last;
+        if self.kind == Kind::Debounce && last <= arrival.own_watermark {
+            // Another key of its origin is ahead by more than the delay, so its timer waits for nothing.
+            item.mark(STATE_EARLY);
+        }
         match (self.kind, period.item.take()) {
             (Kind::Throttle, _) if is_new => {
                 if self.owed.take(&key).is_some() {

@@ -125,7 +125,11 @@ impl Flow {
             News::Clock { max_age, .. } => *max_age = max_age.without_promise(),
             News::Gap(gap) if self == Self::Retime => gap.retime(),
             News::Gap(gap) if self != Self::Delay && gap.scope == Scope::Writer => {
-                gap.scope = Scope::All
+                gap.scope = Scope::All;
+            }
+            // The stored times say nothing about those that the stage will assign.
+            News::Unread { since, .. } if self == Self::Retime => {
+                *since = since.and(Some(i64::MIN));
             }
             _ => {}
         }

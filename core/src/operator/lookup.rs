@@ -185,7 +185,7 @@ impl Lookup {
         match self.settings.missing {
             Some(Missing::None) => self.emit(&item, None, taints, false, out),
             Some(Missing::Drop) if taints | self.gap_taints(&item, None) == 0 => {
-                out.drop(DropReason::Expired, &item)
+                out.drop(DropReason::Expired, &item);
             }
             _ => self.lose(DropReason::Expired, &item, out),
         }
@@ -197,7 +197,7 @@ impl Lookup {
             Some(waiting) => {
                 waiting
                     .watermarks
-                    .lose(Cause::Dropped, &item.key, (item.time, item.time), out)
+                    .lose(Cause::Dropped, &item.key, (item.time, item.time), out);
             }
             None => out.lose(Cause::Dropped, item),
         }

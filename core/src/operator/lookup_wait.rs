@@ -136,7 +136,7 @@ impl WaitingItems {
                 let first = self.of_key(&key).next();
                 match first.map(|(place, item)| (place, self.due_of(item))) {
                     Some((place, own)) if own <= due => {
-                        self.give_up(place, DropReason::Expired, out)
+                        self.give_up(place, DropReason::Expired, out);
                     }
                     Some((_, own)) => break self.watermarks.schedule(&key, own),
                     None => break,

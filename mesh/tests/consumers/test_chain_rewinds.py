@@ -364,7 +364,9 @@ async def test_a_redriven_event_behind_a_final_result_names_the_command_that_cor
     warning = (await mesh.command("status", check=False)).out
     assert "events dropped as late" in warning
     assert "meshfold consumer seek" in warning
-    assert await chain.values(HOURS) == [9, 10, 3]
+    hours = await chain.panel.history(HOURS)
+    assert [event.value for event in hours if not event.provisional] == [9, 10, 3]
+    assert "late" in {gap.reason for gap in hours.gaps}
     await chain.rewind()
     assert await chain.values(HOURS) == [11, 10, 3]
 

@@ -459,12 +459,14 @@ async def test_a_handler_with_another_route_gets_its_earlier_events(mesh: Simula
 async def test_idle_handlers_take_no_checkpoints(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    edge, office = await mesh.start("edge", "office")
-    await edge.publish(COUNTS, 1, time=1, until="broker")
+    """The writer is stopped, because the reports of its clock are input, too."""
+    edge, office, other = await mesh.start("edge", "office", "other")
+    await edge.publish(COUNTS, 1, until="broker")
+    await mesh.stop("edge")
     office.on(COUNTS)(abs)
     await mesh.advance(40)
     monkeypatch.setattr(DiskCheckpoints, "commit", None)
-    await edge.publish(LIMITS, 300, until="broker")
+    await other.publish(route("other/grid/limit", int, retention="7d"), 300, until="broker")
     await mesh.advance(70)
     assert await problems(mesh) == ""
     monkeypatch.undo()

@@ -55,7 +55,8 @@ def at(second: int) -> datetime:
 
 async def results(plant: Plant, *, has_expired: bool = False) -> list[mf.Event[Any]]:
     histories = [await plant.source.history(route) for route in OUTPUTS]
-    reasons = {gap.reason for history in histories for gap in history.gaps}
+    # `Feed` publishes some readings late.
+    reasons = {gap.reason for history in histories for gap in history.gaps} - {"late"}
     assert reasons == ({"tainted"} if has_expired else set())
     return [event for history in histories for event in history]
 

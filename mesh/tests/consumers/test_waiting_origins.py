@@ -57,7 +57,7 @@ async def test_an_offline_truck_is_named_until_it_returns_or_is_retired(
     await drive(mesh, 10, first)
     (origin,) = await waiting_for(mesh)
     assert 0 <= cut_ms - origin.pop("since_ms") < 60_000
-    assert origin == {"producer": "truck-2", "route": "truck-2/engine/fuel", "key": None}
+    assert origin == {"producer": "truck-2", "route": "truck-2/engine/fuel", "key": None, "age_ms": None}
     phrase = "waiting for truck-2 on truck-2/engine/fuel since 2030-01-01 00:00 UTC"
     assert f"total is {phrase}" in (await mesh.command("consumer show total")).out
     (warning,) = await warnings(mesh)

@@ -11,6 +11,7 @@ from meshfold.core.errors import FrameRejected
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.findings import backlog_problems, findings
 from meshfold_mesh.protocol.flow_totals import FlowTotals, readings_of, totals_of
+from meshfold_mesh.protocol.gaps import TaskGaps
 from meshfold_mesh.protocol.leaders import groups_of
 from meshfold_mesh.protocol.problem import (
     FAILED,
@@ -54,7 +55,7 @@ def test_a_mesh_that_is_well_has_no_problem() -> None:
         (well("edge", spans={"dropped": 1}), ProblemKind.SPANS, "warning"),
         (well("edge", totals=FlowTotals(unexplained=1)), ProblemKind.UNEXPLAINED, "warning"),
         (
-            well("edge", tasks=[TaskRow("j", "sums", "main", {"missed": 2}, {}, recent_losses=["missed"])]),
+            well("edge", tasks=[TaskRow("j", "sums", "main", {"missed": 2}, {}, gaps=TaskGaps(["lost"]))]),
             ProblemKind.TASKS,
             "warning",
         ),
