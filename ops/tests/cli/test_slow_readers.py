@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from typing import Any
 
 import pytest
 
@@ -17,8 +18,7 @@ from mesh.tests.support.storing import COUNTS, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route, sum_
 from meshfold_mesh.log.client.entry_reader import EntryReader
-from meshfold_mesh.log.disk.write_ahead_log import Row
-from meshfold_mesh.log.writing.sealing_queue import SealingQueue
+from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
@@ -28,15 +28,13 @@ pytestmark = pytest.mark.slow
 
 
 def backdate_frames(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seal events as if they had waited in the outbox for 30 s."""
-    seal = SealingQueue.seal
+    """Seal events and progress reports as if they had waited in the outbox for 30 s."""
+    seal = DurableLog.seal
 
-    def seal_earlier(
-        queue: SealingQueue, most: int, stamp: int, rows: list[Row], *, as_draft: bool, keep_open: bool
-    ) -> int:
-        return seal(queue, most, stamp - (30_000 << 16), rows, as_draft=as_draft, keep_open=keep_open)
+    def seal_earlier(log: DurableLog, to: Any, batch: Any, stamp: int, *rest: Any, **options: Any) -> Any:
+        return seal(log, to, batch, stamp - (30_000 << 16), *rest, **options)
 
-    monkeypatch.setattr(SealingQueue, "seal", seal_earlier)
+    monkeypatch.setattr(DurableLog, "seal", seal_earlier)
 
 
 async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught_up(
