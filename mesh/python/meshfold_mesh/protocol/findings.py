@@ -277,10 +277,10 @@ def _of_gaps(reports: Mapping[str, Report]) -> Iterator[Problem]:
         for row in report.tasks:
             consumers.setdefault((row.consumer, "" if row.failover else name), []).append((name, row))
     for (consumer, owner), rows in consumers.items():
-        if found := [(name, row.gaps) for name, row in rows if row.gaps is not None]:
+        if node_gaps := [(name, row.gaps) for name, row in rows if row.gaps is not None]:
             counters = sum((Counter(row.counters) for _, row in rows), Counter[str]())
             yield gap_problem(
-                found[0][0], consumer, [gaps for _, gaps in found], counters, failover=not owner
+                node_gaps[0][0], consumer, [gaps for _, gaps in node_gaps], counters, failover=not owner
             )
 
 

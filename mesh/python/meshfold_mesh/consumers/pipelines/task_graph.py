@@ -475,14 +475,14 @@ class TaskGraph:
 
     def record_gaps(self) -> None:
         """Record the gaps of the last steps for `meshfold status`."""
-        found = take_gaps(self.graph)
-        if not (found and self.spec.is_stateful):
+        gaps = take_gaps(self.graph)
+        if not (gaps and self.spec.is_stateful):
             return
         replay = self.backfill or self.rewind
         since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
         texts = {route.tag: route.text for route in known_routes(self.graph)}
-        keeps_late = any(gap.cause == "late" for *_, gap in found) and self.task.keeps_late_events()
-        for tag, producer, gap in found:
+        keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self.task.keeps_late_events()
+        for tag, producer, gap in gaps:
             is_published = gap.until_ns is None or gap.until_ns >= since_ns
             if is_published and not (keeps_late and gap.cause == "late"):
                 self.commands.gaps.add(tag + producer, texts.get(tag, ""), gap, self._clock.now()[0])

@@ -128,10 +128,10 @@ class GapDetector:
             is_lacking &= not (previous[0] == before.incarnation and previous[1] <= before.seq)
             # Without a position, a run can begin with any number.
             is_lacking &= position is not None or batch.missed > 0
-            found = self._find(batch, position, previous if is_lacking else None, before)
-            changes = () if found is None else (_gap(found),)
-            if found is not None and found.ends:
-                gaps = (*gaps[1 - GAPS_MAX :], found)
+            new_gap = self._find(batch, position, previous if is_lacking else None, before)
+            changes = () if new_gap is None else (_gap(new_gap),)
+            if new_gap is not None and new_gap.ends:
+                gaps = (*gaps[1 - GAPS_MAX :], new_gap)
         if self.keeps_states and _is_awaited(gaps) != _is_awaited(before.gaps):
             batch = replace(batch, is_missing=_is_awaited(gaps))
         return replace(batch, gaps=changes) if changes else batch, gaps, index is not None
