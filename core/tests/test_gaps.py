@@ -332,3 +332,13 @@ def test_each_device_with_its_own_times_is_an_origin_in_a_local_graph() -> None:
         for time in (0, 60 * S):
             consumer.graph.publish(IN, 1, time=time, device=device)
     assert consumer.results == [(None, 1)] * 2
+
+
+def test_a_debounce_that_another_key_has_overtaken_is_early() -> None:
+    with mf.Graph() as graph:
+        alarms: list[mf.Event[int]] = []
+        graph.observe(OUT, alarms.append)
+        graph.pipe(IN).debounce("20s").into(OUT)
+        graph.publish(IN, 0, key="fast", time=START + 45 * S)
+        graph.publish(IN, 1, key="door", time=START)
+        assert [(event.key, "STATE_EARLY" in event.taints) for event in alarms] == [("door", True)]

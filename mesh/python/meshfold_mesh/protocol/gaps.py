@@ -22,7 +22,10 @@ _CAUSES: Final = {
         "events expired or were lost before {consumer} had read them",
         "if they expired, increase the retention, or reduce the lag that `meshfold consumer ls` shows",
     ),
-    "late": ("events dropped as late, after their results were final", LATE_FIX),
+    "late": (
+        "events dropped as late, after their results were final",
+        f"{LATE_FIX}, or a rewind drops them again",
+    ),
     "late_version": ("a version of a table came after events that it may apply to", ""),
     "dead_letter": ("events became dead letters", ""),
     "dropped": ("a stage dropped events without a table row, or beyond `items_max`", ""),

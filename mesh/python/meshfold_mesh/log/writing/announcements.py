@@ -104,8 +104,8 @@ class Announcements:
         # The writers are saved with their first rows.
         await outbox.until(lambda: outbox.written >= min(outbox.last, outbox.sent + 1))
         writers = (await load_writers(rows.store, rows.name)).writers
-        lost = Gap("lost", None, restore.found_ns)
-        self._gaps = [(lost, writer.source) for writer in writers if not writer.has_positions]
+        unknown = Gap("repeat", None, restore.found_ns)
+        self._gaps = [(unknown, writer.source) for writer in writers if not writer.has_positions]
         if has_published:
             repeat = Gap("repeat", restore.image_ns, restore.found_ns)
             self._gaps += [(repeat, writer.source) for writer in writers if writer.replays]
