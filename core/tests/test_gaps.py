@@ -341,4 +341,5 @@ def test_a_debounce_that_another_key_has_overtaken_is_early() -> None:
         graph.pipe(IN).debounce("20s").into(OUT)
         graph.publish(IN, 0, key="fast", time=START + 45 * S)
         graph.publish(IN, 1, key="door", time=START)
+        graph.publish(IN, 0, key="door", time=START + 5 * S)
         assert [(event.key, "STATE_EARLY" in event.taints) for event in alarms] == [("door", True)]

@@ -7,7 +7,7 @@ use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
-use crate::origin::{BOUNDED, EXPLICIT, SHARED};
+use crate::origin::{BOUNDED, DERIVED, EXPLICIT, SHARED};
 use crate::progress::Progress;
 use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason, STATE_EARLY};
 
@@ -102,7 +102,8 @@ impl EventPace {
             period.last = period.first.saturating_add(ns - 1).min(NOTHING - 1);
         }
         let last = period.last;
-        if self.kind == Kind::Debounce && last <= arrival.own_watermark {
+        if self.kind == Kind::Debounce && last <= arrival.own_watermark && !item.origin.has(DERIVED)
+        {
             // Another key of its origin is ahead by more than the delay, so its timer waits for nothing.
             item.mark(STATE_EARLY);
         }
