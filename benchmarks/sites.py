@@ -17,7 +17,7 @@ import sys
 import tempfile
 from collections.abc import AsyncGenerator
 from pathlib import Path
-from time import monotonic, time_ns
+from time import monotonic
 from typing import NamedTuple
 
 import meshfold as mf
@@ -155,10 +155,10 @@ async def _trickle(edge: Edge, r: mf.Route[float], wanted: int, count: int) -> l
 
 
 async def _idle(edge: Edge, seconds: float, *, reports_progress: bool) -> list[Result]:
-    # A route has no progress reports if its events bring their own time.
-    time = None if reports_progress else time_ns()
     case, wanted = ("link with a quiet route", 2) if reports_progress else ("idle link", 1)
-    await edge.sensor.publish(LEVELS, 0.0, time=time, until="replicated", timeout=WAIT_S)
+    if reports_progress:
+        # From now on, the writer reports its clock.
+        await edge.sensor.publish(LEVELS, 0.0, until="replicated", timeout=WAIT_S)
     await asyncio.sleep(seconds)
     before = edge.line.counts()
     await asyncio.sleep(seconds)

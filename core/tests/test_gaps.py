@@ -335,11 +335,7 @@ def test_each_device_with_its_own_times_is_an_origin_in_a_local_graph() -> None:
 
 
 def test_a_debounce_that_another_key_has_overtaken_is_early() -> None:
-    with mf.Graph() as graph:
-        alarms: list[mf.Event[int]] = []
-        graph.observe(OUT, alarms.append)
-        graph.pipe(IN).debounce("20s").into(OUT)
-        graph.publish(IN, 0, key="fast", time=START + 45 * S)
-        graph.publish(IN, 1, key="door", time=START)
-        graph.publish(IN, 0, key="door", time=START + 5 * S)
-        assert [(event.key, "STATE_EARLY" in event.taints) for event in alarms] == [("door", True)]
+    consumer = Consumer(lambda pipe: pipe.debounce("20s"))
+    consumer.publish("plant", 45, 0, key="fast")
+    consumer.publish("plant", 0, 1, key="door")
+    assert consumer.results == [("door", 1, "early")]
