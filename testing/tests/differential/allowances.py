@@ -162,13 +162,10 @@ def due_s(plan: Plan, device: str | None, time_s: float) -> float:
     passed_s += sum(delay_s(stage) for stage in waiting[:-1] if stage.kind in TIME_WINDOWS)
     last_s = max((own.at_s for own in _readings(plan, device) if own.at_s <= time_s), default=0)
     at_s = 2 * passed_s - last_s + _MARGIN_S
-    begin_s, end_s = _outage(plan, device)
+    outages = (_outage(plan, who) for who in (device, "link"))
+    is_offline = any(begin_s <= at_s and last_s <= end_s for begin_s, end_s in outages)
     faults = (
         step for step in plan.steps if isinstance(step, Fault) and step.who in (device, "broker", "link")
     )
     is_disturbed = any(last_s - _MARGIN_S <= fault.at_s <= at_s for fault in faults)
-    return (
-        inf
-        if is_disturbed or (begin_s <= at_s and last_s <= end_s) or not plan.is_watched(last_s, at_s)
-        else at_s
-    )
+    return inf if is_disturbed or is_offline or not plan.is_watched(last_s, at_s) else at_s
