@@ -222,7 +222,7 @@ class TaskInputs(ABC):
         return repeat(self._batches[0].batch) if self.stored_ns else ()
 
     def _add(self, batch: Batch, stream_offset: StreamOffset) -> None:
-        """Queue a batch that was read. What the reader reports about it becomes a work item before it."""
+        """Queue a fetched batch, after the progress reports that precede it."""
         current = CurrentBatch(batch, stream_offset)
         if batch.has_reader_reports and batch.count and self._graph.spec.reads_progress:
             rewind = self._graph.rewind
