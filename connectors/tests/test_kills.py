@@ -118,8 +118,9 @@ class Scales:
         await self._broker.publish_each(messages)
 
     async def close_windows(self) -> None:
-        at_ms = START_MS + self.sent * STEP_MS + 120_000
-        await self._broker.publish("line-7/end/weight", [{"id": 0, "at": at_ms, "grams": 0}])
+        """Each scale has its own watermark, so each sends a later message."""
+        message = json.dumps({"id": 0, "at": START_MS + self.sent * STEP_MS + 120_000, "grams": 0})
+        await self._broker.publish_each((f"line-7/{scale}/weight", message) for scale in range(5))
 
 
 @pytest.mark.timeout(3600)
