@@ -17,6 +17,8 @@ import pytest
 import meshfold as mf
 from meshfold.core.errors import ConfigError, SchemaMismatch, WiringError
 from meshfold_core.history.gap import Gap
+from meshfold_core.history.history import WRITTEN_MAX
+from meshfold_core.history.writer import HistoryWriter
 
 SECOND = 10**9
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -210,3 +212,19 @@ def test_a_pipeline_that_fails_or_reads_something_else_says_so() -> None:
         past.through(lambda graph: None)
     with pytest.raises(WiringError, match="has failed"):
         past.through(lambda graph: graph.pipe(SPEEDS).map(lambda kmh: 1 / kmh).into(FAST))
+
+
+def test_no_file_omits_the_mark_of_a_result_that_follows_many_readings(tmp_path: Path) -> None:
+    with mf.Graph() as graph:
+        readings = [graph.publish(FAST, 1.0, time=SECOND) for _ in range(WRITTEN_MAX)]
+        result = graph.publish(FAST, 2.0, time=2 * SECOND, taints=["STATE_PARTIAL"])
+    path = tmp_path / "all.csv"
+    mf.History(FAST, [*readings, result]).save(path)
+    assert polars.read_csv(path).filter("state_partial")["value"].to_list() == [2.0]
+
+    # An export writes the readings before it has seen the result.
+    with HistoryWriter(tmp_path / "export.csv", FAST) as writer:
+        writer.write(readings[:1])
+        with pytest.raises(ConfigError, match="state_partial"):
+            writer.write([result])
+    assert list(tmp_path.iterdir()) == [path]

@@ -25,9 +25,8 @@ from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.errors import ConfigError, DecodeError, Rejected, StoreDamaged
 from meshfold_core.folder import Folder
 from meshfold_core.history.arrow_files import ParquetFile
-from meshfold_core.history.layout import Layout
+from meshfold_core.history.layout import Layout, sample_of
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import is_partial
 from meshfold_core.ports.connectors import Setup
 from meshfold_core.record_codec import Codec
 
@@ -136,7 +135,7 @@ class Parquet:
         name = f"{self._name}-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}-{os.urandom(4).hex()}.parquet"
         part = self._part(name)
         note = self._part("offset")
-        layout = Layout(self._schema, next(filter(is_partial, events), events[0]))
+        layout = Layout(self._schema, sample_of(events))
         # This sink gets only final results.
         layout.provisional = None
         with self._lock, Folder(self._folder.folder()) as folder:

@@ -116,7 +116,7 @@ class History(Generic[T]):
         :raises ConfigError: if the extension is unknown, or the file cannot be written
         :raises SchemaMismatch, DecodeError: as `to_arrow`, for `.arrow` and `.parquet`
         """
-        with HistoryWriter(Path(path), self.route) as writer:
+        with HistoryWriter(Path(path), self.route, sample_of(self._arrived)) as writer:
             for start in range(0, len(self._arrived), WRITTEN_MAX):
                 writer.write(self._arrived[start : start + WRITTEN_MAX])
             writer.finish(self.gaps)

@@ -9,6 +9,7 @@ in `event_time`. The results of windows also have the column `provisional`, and 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -69,8 +70,9 @@ def _is_derived(event: Event[Any]) -> bool:
 
 
 def sample_of(events: Sequence[Event[Any]]) -> Event[Any] | None:
-    """Return the sample for a `Layout` of these events: the first derived one, or else the first."""
-    return next(filter(_is_derived, events), events[0] if events else None)
+    """Return the sample for a `Layout` of these events: the first one that needs the most columns."""
+    results = (event for event in events if event.result_id is not None)
+    return next(chain(results, filter(_is_derived, events), events), None)
 
 
 class Layout:
@@ -109,6 +111,14 @@ class Layout:
         while name in self.fields:
             name = f"event_{name}"
         return name
+
+    def missing_column(self, events: Sequence[Event[Any]]) -> str | None:
+        """Return a column that would be true for one of these events, and that the sample did not need."""
+        if self.provisional is None and any(event.provisional for event in events):
+            return "provisional"
+        if self.state_partial is None and any(map(is_partial, events)):
+            return "state_partial"
+        return None
 
     def _record_fields(self) -> dict[str, Shape]:
         match self.schema.kind:

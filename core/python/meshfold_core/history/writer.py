@@ -72,11 +72,13 @@ class HistoryWriter:
 
     The file is readable only by its owner.
 
+    :param sample: see `Layout`. By default, it is taken from the first events that are written
     :raises ConfigError: from every method, if the format is unknown or the file cannot be written
     :raises SchemaMismatch: if the format needs pyarrow, and that is not installed
     """
 
-    def __init__(self, path: Path, route: Route[Any]) -> None:
+    def __init__(self, path: Path, route: Route[Any], sample: Event[Any] | None = None) -> None:
+        self._layout = None if sample is None else Layout(route.schema, sample)
         self._path = path
         self._route = route
         self._format = _format_of(path, route)
@@ -96,14 +98,23 @@ class HistoryWriter:
             ) from None
 
     def _begin(self, events: Sequence[Event[Any]]) -> RowFile:
+        if self._layout is None:
+            self._layout = Layout(self._route.schema, sample_of(events))
+        if column := self._layout.missing_column(events):
+            raise ConfigError(
+                f"later events of {self._route.text} need the column {column}, which its first ones lack",
+                fix="export the readings and the results as separate ranges of time, or use `History.save`",
+                item=str(self._path),
+            )
         if self._rows is None:
-            self._rows = self._format(self._file, Layout(self._route.schema, sample_of(events)))
+            self._rows = self._format(self._file, self._layout)
         return self._rows
 
     def write(self, events: Sequence[Event[Any]]) -> None:
         """Add events.
 
         :raises DecodeError: if a value does not fit its column
+        :raises ConfigError: if one is provisional or incomplete, and the file has no column for that
         """
         if events:
             with self._writing():
