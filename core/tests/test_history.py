@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 
+import numpy
 import polars
 import pyarrow as pa
 import pytest
@@ -228,3 +229,41 @@ def test_no_file_omits_the_mark_of_a_result_that_follows_many_readings(tmp_path:
         with pytest.raises(ConfigError, match="state_partial"):
             writer.write([result])
     assert list(tmp_path.iterdir()) == [path]
+
+
+@dataclass
+class Scan:
+    ranges: Annotated[Any, mf.Schema.tensor("float32", 2)]
+    ticks: Annotated[Any, mf.Schema.tensor("uint64", 1)]
+    echoes: Annotated[Any, mf.Schema.tensor("complex64", 1)]
+    rate: float
+    trip: Trip | None = None
+
+
+def test_each_field_of_a_record_with_tensors_is_a_column(tmp_path: Path) -> None:
+    route = mf.route("robot/lidar/scans", Scan)
+    scan = Scan(
+        numpy.array([[0.5, numpy.inf]], "float32"),
+        numpy.array([2**64 - 1], "uint64"),
+        numpy.array([1 + 2j], "complex64"),
+        10.0,
+        Trip(2.5, NOON, Decimal(4), ["a"]),
+    )
+    with mf.Graph() as graph:
+        history = mf.History(route, [graph.publish(route, scan)])
+    history.save(tmp_path / "scans.parquet")
+    for frame in polars.DataFrame(history), polars.read_parquet(tmp_path / "scans.parquet"):
+        assert frame["ranges", "ticks", "echoes", "rate"].rows() == [
+            ([[0.5, numpy.inf]], [2**64 - 1], [[1.0, 2.0]], 10.0)
+        ]
+        assert frame["trip"][0]["fare"] == Decimal(4)
+    history.save(tmp_path / "scans.csv")
+    assert polars.read_csv(tmp_path / "scans.csv")["ranges", "rate"].rows() == [('[[0.5, "Infinity"]]', 10.0)]
+
+
+def test_a_tensor_of_integers_keeps_their_size() -> None:
+    route = mf.route("robot/camera/masks", mf.Schema.tensor("uint8", 2))
+    with mf.Graph() as graph:
+        table = mf.History(route, [graph.publish(route, numpy.ones((1, 2), "uint8"))]).to_arrow()
+    assert table["value"].type == pa.list_(pa.list_(pa.uint8()))
+    assert table["value"].to_pylist() == [[[1, 1]]]

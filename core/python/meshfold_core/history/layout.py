@@ -85,6 +85,8 @@ class Layout:
     def __init__(self, schema: Schema[Any], sample: Event[Any] | None) -> None:
         self.schema = schema
         self.root: Shape = {} if schema.codec is None else schema.codec.shape
+        if schema.kind == "tensor":
+            self.root = _shape_with_tensors(self.root)
         fields = self._record_fields()
         self._is_record = bool(fields)
         self._has_warned = False
@@ -122,7 +124,7 @@ class Layout:
 
     def _record_fields(self) -> dict[str, Shape]:
         match self.schema.kind:
-            case "json":
+            case "json" | "tensor":
                 codec = self.schema.codec
                 times = codec.datetime_fields() if isinstance(codec, JsonCodec) else []
                 fields = record_fields(choices(self.root, self.root), self.root)
@@ -137,7 +139,7 @@ class Layout:
 
     def _value_shape(self) -> Shape:
         if self.schema.kind != "numpy":
-            return _SCALARS.get(self.schema.kind, self.root if self.schema.kind == "json" else {})
+            return _SCALARS.get(self.schema.kind, self.root if self.schema.kind in ("json", "tensor") else {})
         dtype = getattr(self.schema.codec, "dtype", None)
         shape = _NUMPY_KINDS.get(getattr(dtype, "kind", ""), {})
         for _ in self.root["shape"] if shape else ():
@@ -196,6 +198,24 @@ class Layout:
             elif field.type == _PROTOBUF_ENUM:
                 row[field.name] = str(row.get(field.name, field.enum_type.values[0].name))
         return row
+
+
+def _shape_with_tensors(described: Shape) -> Shape:
+    """Return the JSON type of the plain form of a tensor, or of a record with tensors."""
+    tensors = {name: _tensor_shape(**tensor) for name, tensor in described["tensors"].items()}
+    if "" in tensors:
+        return tensors[""]
+    root = described["fields"]
+    fields = record_fields(choices(root, root), root)
+    return {**root, "type": "object", "properties": tensors | fields}
+
+
+def _tensor_shape(dtype: str, shape: Sequence[int | None]) -> Shape:
+    item = {**_INTEGER, "dtype": dtype} if "int" in dtype else _SCALARS.get(dtype, _NUMBER)
+    # A complex number is a pair.
+    for _ in range(len(shape) + dtype.startswith("complex")):
+        item = {"type": "array", "items": item}
+    return item
 
 
 def _protobuf_shape(field: dict[str, Any]) -> Shape:

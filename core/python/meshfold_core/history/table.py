@@ -103,6 +103,8 @@ def _column(
             )
         case [{"type": "string", "format": form}] if form in _FORMATS:
             return _FORMATS[form]
+        case [{"type": "integer", "dtype": dtype}]:
+            return _Column(pa.type_for_alias(dtype))
         case _:
             return _scalar(members)
 
