@@ -187,7 +187,6 @@ def test_protobuf_messages_are_matched_by_their_fields() -> None:
         (Schema.float("K"), Schema.float("°C"), "unit °C becomes K"),
         (Schema.int("ms"), Schema.int("ns"), "another name"),
         (Schema.int(), Schema.float(), "float becomes int"),
-        (Schema.int().merged("max"), Schema.int(), "merge rule"),
         (record(ID, TIP), record(ID, NOTE), "note is removed while tip is added"),
         (
             record(("part", struct(TIP))),

@@ -90,8 +90,18 @@ pub(crate) fn pack_newest<'py>(
     Ok((found, false))
 }
 
-/// Return the last event of each key in a batch, each with its key and as a batch of its own, in the order of numbers.
-/// None if the sections are not a batch.
+/// (key, number, metadata section, payload section, time of a window result, whether that is provisional).
+type Newest<'py> = (
+    Option<String>,
+    u64,
+    Bound<'py, PyBytes>,
+    Bound<'py, PyBytes>,
+    Option<i64>,
+    bool,
+);
+
+/// Return the events of a batch that may be the latest of their key: its last one, and all results of windows. Each is a
+/// batch of its own, in the order of numbers. None if the sections are not a batch.
 #[pyfunction]
 pub(crate) fn newest_in_batch<'py>(
     py: Python<'py>,
@@ -100,15 +110,17 @@ pub(crate) fn newest_in_batch<'py>(
     route: Tag,
     producer: Tag,
     incarnation: Tag,
-) -> Option<Vec<(Option<String>, Packed<'py>)>> {
+) -> Option<Vec<Newest<'py>>> {
     let events = batch::decode(meta, payload, route, producer, incarnation).ok()?;
     let (mut keys, mut found) = (HashSet::new(), Vec::new());
     for event in events.into_iter().rev() {
-        if keys.insert(event.key.clone()) {
+        let window = (event.result != 0).then_some(event.time);
+        if keys.insert(event.key.clone()) || window.is_some() {
+            let is_provisional = event.is_provisional;
             let (key, seq) = (event.key.as_deref().map(str::to_owned), event.seq);
             let (meta, payload) = batch::encode(&[Arc::new(event)], batch::level_of(meta));
             let (meta, payload) = (PyBytes::new(py, &meta), PyBytes::new(py, &payload));
-            found.push((key, (seq, meta, payload)));
+            found.push((key, seq, meta, payload, window, is_provisional));
         }
     }
     found.reverse();

@@ -34,7 +34,7 @@ EXEMPT = {
         "actors.runtime.state_shape": "describes the program of a user",
         "connectors.http_template connectors.influx_points connectors.opcua": "the formats of other systems",
         "core.history.table core.history.text_files": "exports for other tools",
-        "actors.templates.* core.flow.mailbox mesh.sites.merge_rules": "values of users",
+        "actors.templates.* core.flow.mailbox": "values of users",
         "actors.files.* actors.reflow.* core.manifest.*": "documented files of users",
         "mesh.consumers.partitions.keys mesh.voter.grants.rule_handlers": "the input of a hash",
         "mesh.member.signed_files": "the input of a signature",

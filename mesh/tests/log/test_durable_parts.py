@@ -234,7 +234,8 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
     for seed in range(300):
         chance = random.Random(seed)
         log = list[Batch]()
-        model = dict[str, tuple[bytes, int]]()
+        model = dict[str, tuple[int, int, bytes, int]]()
+        clocks = [1, 2, 3]
         graphs = [Graph(producer=bytes([n]) * 8, incarnation=bytes(8)) for n in range(3)]
         taps = [graph.links.tap(COUNTS) for graph in graphs]
         tokens = sorted(chance.randrange(3) for _ in graphs)
@@ -244,8 +245,10 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
             event = graphs[writer].publish(COUNTS, seq, key=key)
             batch = taps[writer].drain()
             assert batch is not None
+            clocks[writer] += 3 * chance.randint(1, 9)
             if all(one.token <= tokens[writer] for one in log):
-                model[key] = batch.producer, event.seq
+                value = tokens[writer], clocks[writer], batch.producer, event.seq
+                model[key] = max(value, model.get(key, value))
             ids = batch.producer, batch.producer, batch.incarnation
             log.append(
                 Batch(
@@ -258,6 +261,7 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
                     batch.meta,
                     batch.payload,
                     tokens[writer],
+                    hlc=clocks[writer],
                 )
             )
         trimmed, made, arrives = sorted(chance.randint(0, len(log)) for _ in range(3))
@@ -267,7 +271,8 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
             for one in base.snapshot()
         ]
         found = table([*log[trimmed:arrives], *parts, *log[arrives:]])
-        assert {(one.producer, one.first_seq) for one in found} == set(model.values()), f"seed {seed}"
+        ids_by_key = {one.key: (one.batch().producer, one.batch().first_seq) for one in found}
+        assert ids_by_key == {key: value[2:] for key, value in model.items()}, f"seed {seed}"
 
 
 def test_an_attestation_holds_only_unchanged_and_for_its_route_producer_and_voters() -> None:

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
-import math
 import os
 import sqlite3
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+import meshfold as mf
 from mesh.tests.support.linking import (
     RULES,
     arrivals,
@@ -43,17 +41,16 @@ from mesh.tests.support.storing import (
     values,
 )
 from mesh.tests.support.waiting import WAIT_S
-from meshfold.core import Address, Graph, Schema, event_id, route
+from meshfold.core import Address, Schema, route, struct
 from meshfold.core.errors import (
     FrameRejected,
     GrantDenied,
     KeyMissing,
-    SchemaMismatch,
     TransportTimeout,
     WiringError,
 )
 from meshfold.mesh import Node
-from meshfold_core.model.registry import Action, Taint
+from meshfold_core.model.registry import Action
 from meshfold_mesh import sites
 from meshfold_mesh.log import Retention
 from meshfold_mesh.log.client.vouchers import Vouchers
@@ -63,14 +60,13 @@ from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.link_grants import carries
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
-from meshfold_mesh.protocol.node_queries import AUDIT, GRAPH, AuditQuery, GraphQueryRequest
+from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.traces import Span, TraceQuery
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VouchRequest
 from meshfold_mesh.sites import LinkRules
 from meshfold_mesh.sites.collector import FrameCollector
 from meshfold_mesh.sites.journal import open_journal
-from meshfold_mesh.sites.merge_rules import SiteValue, merge
 from meshfold_mesh.sites.messages import Bundle
 from meshfold_mesh.sites.mirror import wrap
 from meshfold_mesh.telemetry import TelemetrySettings
@@ -516,67 +512,21 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_values(
-    tmp_path: Path, relay: str
-) -> None:
-    cases: dict[str, tuple[Schema[Any], Any, Any, Any]] = {
-        "owner": (Schema.int(), 1, 2, 1),
-        "last": (Schema.int().merged("last_writer"), 9, 2, 2),
-        "max": (Schema.float().merged("max"), 9.0, 2.0, 9.0),
-        "union": (Schema.of(set[str]).merged("union"), {"a", "b"}, {"b", "c"}, {"a", "b", "c"}),
-        "counter": (Schema.int().merged("counter"), 9, -2, 7),
-    }
-    routes = {name: route("edge", "line", name, schema=case[0]) for name, case in cases.items()}
-    async with pair(tmp_path, relay) as (oslo, bergen):
-        written: list[Any] = []
-        for column, mesh in enumerate((oslo, bergen), 1):
-            async with mesh.node("edge") as edge:
-                for name, r in routes.items():
-                    await store(
-                        edge,
-                        edge.share(r.with_options(retention=None, latest=True, retention_bytes=2**20)),
-                        [cases[name][column]],
-                        key="k",
-                    )
-                written.append(edge.graph.latest(routes["last"]))
-        async with oslo.node("edge") as first, bergen.node("edge") as second:
-            # A restart writes a snapshot, which must not make Oslo's value the later one.
-            shared = first.share(
-                routes["last"].with_options(retention=None, latest=True, retention_bytes=2**20)
-            )
-            got: dict[tuple[Node, str], list[Any]] = {}
-            for node, order in ((first, (None, "bergen")), (second, ("oslo", None))):
-                for name, r in routes.items():
-                    got[node, name] = collect(node, into := route("edge", "merged", name, schema=r.schema))
-                    await node.merge(r, order, into=into).ready(WAIT_S)
-            async with end(oslo), end(bergen):
-                await eventually(lambda: all(len(events) == 2 for events in got.values()))
-                for (_, name), (alone, merged) in got.items():
-                    assert (merged.key, merged.value) == ("k", cases[name][3])
-                    assert Taint.COHERENCE_CONFLICT not in alone.taints
-                    assert (Taint.COHERENCE_CONFLICT in merged.taints) == (name not in ("union", "counter"))
-                tag = routes["last"].at_site("oslo").tag
-                at_bergen = event_id(written[0].producer, written[0].incarnation, tag, written[0].seq)
-                assert f"{at_bergen} lost to {written[1].id}" in str(
-                    await second.admin.query(AUDIT, AuditQuery(), node="edge")
-                )
-                first.graph.publish(shared.route, 5, key="k", taints=[Taint.TRUST_UNVERIFIED])
-                await eventually(lambda: got[first, "last"][-1].value == got[second, "last"][-1].value == 5)
-                assert Taint.TRUST_UNVERIFIED in got[second, "last"][-1].taints
-
-
-@pytest.mark.parametrize("rule", ["last_writer", "max", "counter"])
-def test_a_merge_does_not_depend_on_the_order_of_the_sites(rule: Any) -> None:
-    r = route("edge", "line", "level", schema=Schema.float().merged(rule), retention="7d")
-    for numbers in ((1e16, 1.0, -1e16), (math.nan, 2.0, 2.0), (0.0, -0.0, math.nan)):
-        written = [SiteValue(Graph().publish(r, number), 7) for number in numbers]
-        results = (merge(rule, order) for order in itertools.permutations(written))
-        assert len({(repr(one.value), one.parents[0].id) for one in results}) == 1
-
-
-def test_a_merge_rule_is_part_of_the_schema_and_must_fit_its_type() -> None:
-    schema = Schema.of(list[int]).merged("union")
-    assert Schema.from_descriptor(schema.descriptor()).id == schema.id != Schema.of(list[int]).id
-    for rule in ("max", "counter", "newest", ["union"]):
-        with pytest.raises(SchemaMismatch, match="merge rule"):
-            Schema.from_descriptor(schema.descriptor() | {"merge": rule})
+async def test_a_pipeline_combines_the_latest_values_of_all_sites(tmp_path: Path, relay: str) -> None:
+    stock = route("edge/line/stock", int, latest=True, retention_bytes=2**20)
+    async with (
+        pair(tmp_path, relay) as (oslo, bergen),
+        oslo.node("edge") as first,
+        bergen.node("edge") as second,
+    ):
+        await store(first, first.share(stock), [8, 9], key="bolt")
+        total = route("edge/line/total", int)
+        totals = collect(second, total)
+        shares = second.pipe(stock.at_site("*")).map(struct(site=mf.device, count=mf.value)).key_by(mf.key)
+        by_site = shares.scan(lambda known, share: known | {share["site"]: share["count"]}, dict[str, int]())
+        by_site.map(lambda known: sum(known.values())).into(total)
+        async with end(oslo), end(bergen):
+            await eventually(lambda: totals and totals[-1].value == 9)
+            await first.publish(stock, 5, key="bolt")
+            await eventually(lambda: totals[-1].value == 5)
+        assert totals[-1].full_key == "bolt"

@@ -49,9 +49,9 @@ async def _store_false_snapshot(node: Node, route: Route[Any], row_key: str | No
     session = parts_of(node)
     log = session.store.routes.log
     async with log.follow([route], ReaderOffset()) as reader:
-        values = await load_values(session.diagnostics.refusals, log, reader)
+        values = (await load_values(session.diagnostics.refusals, log, reader))[route.address]
     if row_key is not None:
-        values._keys = {row_key: list(values)}
+        values._keys = {row_key: list(values)[-1]}
     for source in list(reader.offset.sources):
         reader.offset.touch(source).add(1, 2**40)
         reader.offset.touch(source).last_hlc = 2**63

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
@@ -46,7 +46,6 @@ Text: TypeAlias = str
 Bytes: TypeAlias = bytes
 Integer: TypeAlias = int
 Boolean: TypeAlias = bool
-MergeRule = Literal["last_writer", "max", "union", "counter"]
 #: The maximum number of converters that a schema caches.
 CONVERTERS_MAX: Final = 64
 
@@ -72,9 +71,7 @@ class Schema(Generic[T]):
     :param version: the version of the type, starting at 1. Increment it for an incompatible change. Readers
         reject events of other versions unless they are registered with `accepts`
     :param codec: encodes and decodes values. None for scalars, which the engine encodes itself
-    :param merge: see `merged`
-    :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1, or the merge rule does not apply
-        to the type
+    :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1
     """
 
     def __init__(
@@ -85,7 +82,6 @@ class Schema(Generic[T]):
         unit: str | None = None,
         version: int = 1,
         codec: Codec | None = None,
-        merge: MergeRule | None = None,
     ) -> None:
         if type(version) is not int or not 1 <= version < 2**31:
             raise SchemaMismatch(
@@ -94,9 +90,6 @@ class Schema(Generic[T]):
                 expected="1 to 2^31 - 1",
                 found=repr(version),
             )
-        if merge is not None:
-            _check_merge(merge, kind, codec)
-        self.merge: MergeRule | None = merge
         self.kind = kind
         self.name = name
         self.unit = unit
@@ -435,30 +428,6 @@ class Schema(Generic[T]):
         accepting.upcasters = register(self, self.upcasters, schema, mapper, keep_state=keep_state)
         return accepting
 
-    def merged(self, rule: MergeRule) -> Schema[T]:
-        """Return a copy for a `latest` route whose keys are written by several sites. `Node.merge` applies
-        the rule.
-
-        The rule is part of the identity, so sites cannot disagree about it.
-
-        >>> Schema.int().merged("counter").merge
-        'counter'
-
-        :param rule: `last_writer` (last writer wins, by the hybrid clock), `max` for numbers, `union` for
-            lists or sets, or `counter` for the sum of all sites' numbers
-        :raises SchemaMismatch: if the rule is unknown, or does not apply to the type
-        """
-        combined: Schema[T] = Schema(
-            self.kind,
-            name=self.name,
-            unit=self.unit,
-            version=self.version,
-            codec=self.codec,
-            merge=rule,
-        )
-        combined.upcasters = self.upcasters
-        return combined
-
     def upcast(self, identity: Bytes, data: Bytes) -> Bytes:
         """Convert the bytes of an event from the schema with this identity to this schema.
 
@@ -478,15 +447,13 @@ class Schema(Generic[T]):
         return way.upcast(self, data)
 
     def descriptor(self) -> dict[Text, Any]:
-        """Return the kind, name, version, unit, merge rule and shape as plain JSON data.
+        """Return the kind, name, version, unit and shape as plain JSON data.
 
         The identity is derived from it.
         """
         described: dict[Text, Any] = {"kind": self.kind, "name": self.name, "version": self.version}
         if self.unit is not None:
             described["unit"] = self.unit
-        if self.merge is not None:
-            described["merge"] = self.merge
         if self.codec is not None and self.codec.shape:
             described["shape"] = self.codec.shape
         return described
@@ -585,17 +552,3 @@ class Schema(Generic[T]):
 
     def __repr__(self) -> Text:
         return f"<Schema {self.kind} {self.name} v{self.version} {self.id.hex()}>"
-
-
-def _check_merge(rule: object, kind: str, codec: Codec | None) -> None:
-    is_list = kind == "json" and codec is not None and codec.shape.get("type") == "array"
-    is_number = kind in ("int", "float")
-    if not (
-        rule == "last_writer" or (rule == "union" and is_list) or (rule in ("max", "counter") and is_number)
-    ):
-        raise SchemaMismatch(
-            f"{rule!r} is not a valid merge rule for this type",
-            fix="use last_writer for any type, max or counter for numbers, union for lists and sets",
-            expected=", ".join(get_args(MergeRule)),
-            found=str(rule)[:80],
-        )

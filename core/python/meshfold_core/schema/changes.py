@@ -133,9 +133,8 @@ def compare(reader: dict[str, Any], writer: dict[str, Any], budget: StepBudget |
         except CODEC_ERRORS:
             changes.breaking.append("its shape is not valid, or too complex to compare")
     changes.breaking = [f"the value{text}" if text[0] == " " else text for text in changes.breaking]
-    for key, label in (("unit", "unit"), ("merge", "merge rule")):
-        if reader.get(key) != writer.get(key):
-            changes.breaking.append(f"the {label} {writer.get(key)} becomes {reader.get(key)}")
+    if reader.get("unit") != writer.get("unit"):
+        changes.breaking.append(f"the unit {writer.get('unit')} becomes {reader.get('unit')}")
     if reader["version"] != writer["version"]:
         changes.renamed.append("it is another version")
     # Only its name says what a scalar means, as in `Schema.int("ns")`.

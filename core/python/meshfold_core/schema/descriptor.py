@@ -25,7 +25,6 @@ class _Descriptor(msgspec.Struct, forbid_unknown_fields=True):
     version: int
     unit: str | None = None
     shape: dict[str, Any] = {}
-    merge: Any = None
 
 
 def parse_description(description: bytes) -> dict[str, Any]:

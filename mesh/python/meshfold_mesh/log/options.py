@@ -100,18 +100,6 @@ class ReadOptions:
     def __post_init__(self) -> None:
         self.position.check_range()
 
-    def check_fit(self, route: Route[Any]) -> None:
-        """Check that a route can be read with these options.
-
-        :raises WiringError: if the route has placeholders, and the options request latest values
-        """
-        if route.placeholders and self.delivery == "latest":
-            raise WiringError(
-                f"{route.text} has placeholders, which do not work with `latest`",
-                fix="read single routes, or read all events and use `graph.latest_by_key`",
-                item=route.text,
-            )
-
     @property
     def since_ns(self) -> int | None:
         """As in `ReaderOffset`. An event time starts at the first entry, because uploads can be late."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -95,12 +95,11 @@ class DurableRoutes:
         self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer, self._indexer)
         self._shares: dict[str, DurablePublisher] = {}
         self._reads: dict[str, DurableReader] = {}
-        self._merges: dict[str, Bridge] = {}
         self._replays = itertools.count()
         self._scope = scope.child("bridges")
         scope.defer(self.earlier.stop)
         # The readers close first, and then what they have caused is stored.
-        for table in (self._shares, self._reads, self._merges):
+        for table in (self._shares, self._reads):
             scope.defer(partial(_close_together, table))
         log.acknowledgements.on_own = lambda query: self._on_acknowledged(me.identity, query)
         handlers.serve(DURABLE_RESUME, log.acknowledgements.on_resume)
@@ -214,7 +213,6 @@ class DurableRoutes:
     def read_latest(self, scope: Scope, route: Route[Any], graph: Graph) -> Bridge:
         """Read the latest values of a route into a graph of one pipeline, until the scope closes."""
         options = ReadOptions("latest")
-        options.check_fit(route)
         bridge = LatestReader(
             graph=graph,
             clock=self._me.clock,
@@ -230,7 +228,6 @@ class DurableRoutes:
     def read(self, route: Route[Any], options: ReadOptions) -> Bridge:
         """Read a route from the store, or return its open bridge. See `Node.read`."""
         me = self._me
-        options.check_fit(route)
         key = route.address
         known = self._reads.get(key)
         live = self._bridges.incoming.get(key) or self._bridges.matching.get(key)
@@ -264,6 +261,8 @@ class DurableRoutes:
                 options=options,
             )
         )
+        if isinstance(bridge, LatestReader):
+            bridge.shared = self.shared
         if route.placeholders:
             self._bridges.stored_patterns[key] = bridge
         bridge.start()
@@ -360,13 +359,6 @@ class DurableRoutes:
                     writer.counters, events=writer.events, backlog=backlog
                 )
         return [OutboxRow(route=route, **counters) for route, counters in sums.items()]
-
-    def merge(self, into: Route[Any], create: Callable[[Scope], Bridge]) -> Bridge:
-        """Create the bridge that merges into a route. See `Node.merge`."""
-        if (known := self._merges.get(into.address)) is not None and known.state != "closed":
-            raise _in_use(into, "merged")
-        bridge = self._merges[into.address] = create(self._scope)
-        return bridge
 
     def require_folder(self, route: Route[Any]) -> None:
         """Raise `WiringError` if this process does not own the node's folder, which the route needs."""

@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -895,24 +895,6 @@ class Node:
             different options, or it already reads 16,384 live routes
         """
         return self._routes.read(r, since=since, latest=latest)
-
-    def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
-        """Combine the `latest` route `r` of several sites into one value per key, on the local route `into`.
-
-        Conflicts are resolved by the rule of `Schema.merged`. If the schema has no rule, the first of `sites`
-        that has a value for a key wins. The result does not depend on the order of arrival, so nodes that
-        have received the same events compute the same values.
-
-        If a different value loses a conflict, the result is tainted COHERENCE_CONFLICT, and this node's audit
-        log records the losing event. Stored events are never modified. Updates in quick succession are
-        coalesced.
-
-        :param sites: the names of the sites. None stands for this site
-        :raises GrantDenied: if this node has no permission to decrypt the route of one of the sites
-        :raises WiringError: if a site name is invalid, `sites` is empty or has duplicates, or `into` is `r`
-            or is already the target of a merge
-        """
-        return self._routes.merge(r, sites, into)
 
     # Calls and write requests
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -198,15 +198,6 @@ class NodeRoutes:
         with self._lock:
             if not is_private(r) and not session.bridges.is_read(r.address):
                 self.read(r)
-
-    def merge(self, r: Route[T], sites: Sequence[str | None], into: Route[T]) -> Bridge:
-        """See `Node.merge`."""
-
-        def start(session: Session) -> Bridge:
-            parts = session.site_parts()
-            return session.store.routes.merge(into, lambda scope: parts.merge(scope, r, sites, into))
-
-        return self._lifecycle.declare(f"the merge into {into.text}", start)
 
     def stream(self, r: Route[T], now: ParsedPosition, capacity: int, *, provisional: bool) -> EventStream[T]:
         """See `Node.stream`, for the position `now`. All such streams of a route share one reader."""

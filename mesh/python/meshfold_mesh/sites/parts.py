@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -24,7 +23,6 @@ from meshfold_mesh.sites.collector import FrameCollector
 from meshfold_mesh.sites.exporter import ChannelExporter
 from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.merge import Merge
 from meshfold_security import Identity
 
 if TYPE_CHECKING:
@@ -92,19 +90,6 @@ class LinkParts:
     payloads: PayloadClient
     #: adds the links to the node's reports; its argument returns the links that a requester may see
     show_links: Callable[[Callable[[Identity], list[LinkSummary]]], None]
-
-    def merge(self, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]) -> Merge:
-        """Start a merge; see `Node.merge`."""
-        return Merge(
-            me=self.me,
-            trust=self.trust,
-            diagnostics=self.diagnostics,
-            scope=scope,
-            log=self.durable.log,
-            route=route,
-            sites=sites,
-            into=into,
-        )
 
     def exporter(
         self, journal: LinkJournal, channel: Channel, route: Route[Any], settings: LinkSettings

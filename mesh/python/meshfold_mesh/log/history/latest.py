@@ -1,12 +1,4 @@
-"""`LatestSearch`: finds the stored event of each device and key that was published last.
-
-The events of one producer run are ordered by their sequence numbers. Different runs are ordered by the
-timestamps of their frames, so a late upload does not replace a newer value. A timestamp counts as no later
-than the time of storing, so a writer whose clock is ahead cannot pin a value.
-
-Among window results, the newest window wins, and then its last update. So the correction of an old window
-does not replace it. The time of a window also counts as no later than the time of storing.
-"""
+"""`LatestSearch`: finds the stored event of each device and key that has the highest `Rank`."""
 
 from __future__ import annotations
 
@@ -21,43 +13,27 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.log.history.scanner import Scanner
 from meshfold_mesh.log.history.selection import Selection
+from meshfold_mesh.log.latest_order import Rank, capped_hlc
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.summary import HASH_BYTES, key_hash
 from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import batch_keys, split_key
 
-__all__ = ("KEYS_MAX", "Candidate", "LatestSearch")
+__all__ = ("KEYS_MAX", "LatestSearch")
 
 KEYS_MAX: Final = 1_000_000
 
 _Name = tuple[str, bytes]
 
 
-class Candidate(NamedTuple):
+class _Candidate(NamedTuple):
     """An event that may be the latest of its key."""
 
     event: Event[Any]
-    #: producer + incarnation
-    run: bytes
-    hlc: int
-    #: the time of a window result, and None for other events
-    window_ns: int | None
+    rank: Rank
 
-    def is_older_than(self, run: bytes, seq: int, hlc: int) -> bool:
-        """Return whether it was published before another event."""
-        return self.event.seq < seq if run == self.run else self.hlc <= hlc
-
-    def replaces(self, known: Candidate | None) -> bool:
-        """Return whether it wins against the latest event so far."""
-        if known is None:
-            return True
-        if self.window_ns is None or known.window_ns is None or self.window_ns == known.window_ns:
-            return known.is_older_than(self.run, self.event.seq, self.hlc)
-        return self.window_ns > known.window_ns
-
-
-def _capped(hlc: int, stored_ns: int) -> int:
-    return min(hlc, (stored_ns // 10**6 + 1) << 16)
+    def replaces(self, known: _Candidate | None) -> bool:
+        return known is None or self.rank.replaces(known.rank)
 
 
 class LatestSearch:
@@ -68,12 +44,12 @@ class LatestSearch:
         self._selection = selection
         self._stored = selection.stored(scanner.route)
         #: by the address of their route, and the hash of their full key as it is stored there
-        self._latest: dict[_Name, Candidate] = {}
+        self._latest: dict[_Name, _Candidate] = {}
 
     async def run(self) -> dict[FullKey, Event[Any]]:
         """Return the events by full key. It raises the errors of `Node.latest`."""
         await self._scanner.run(self._run)
-        newest: dict[FullKey, Candidate] = {}
+        newest: dict[FullKey, _Candidate] = {}
         for candidate in self._latest.values():
             event = candidate.event
             # A device that a producer states can be the same as the name that fills a placeholder.
@@ -120,7 +96,7 @@ class LatestSearch:
             yield from ((address, keys[at : at + HASH_BYTES]) for at in range(0, len(keys), HASH_BYTES))
 
     def _may_be_newer(self, block: Block) -> bool:
-        hlc = _capped(block.summary.max_hlc, block.stored_ns)
+        hlc = capped_hlc(block.summary.max_hlc, block.stored_ns)
         last_seqs: dict[bytes, int] = {}
         for events in block.summary.events:
             run = events.producer(block.writer) + events.incarnation
@@ -129,8 +105,9 @@ class LatestSearch:
         # All runs except the candidate's own compare alike, and any two runs include one of them.
         sample = list(last_seqs)[:2]
         for name in self._keys_of(block) if last_seqs else ():
-            if (known := self._latest.get(name)) is None:
+            if name not in self._latest:
                 return True
+            known = self._latest[name].rank
             if known.window_ns is not None and known.window_ns < min(block.summary.max_ns, block.stored_ns):
                 return True
             runs = (run for run in (known.run, *sample) if run in last_seqs)
@@ -145,8 +122,6 @@ class LatestSearch:
 
     def _add(self, batch: Batch) -> None:
         route = self._scanner.route
-        run = batch.producer + batch.incarnation
-        hlc = _capped(batch.hlc, batch.stored_ns)
         with self._scanner.rejecting_malformed(batch):
             # The index has no hash for one part of a full key, so all keys with a device are followed.
             hashes = {
@@ -171,8 +146,8 @@ class LatestSearch:
             for event in events:
                 if (name := names.get(event.full_key)) is None:
                     continue
-                window_ns = None if event.result_id is None else min(event.time, batch.stored_ns)
-                candidate = Candidate(event, run, hlc, window_ns)
+                window_ns = None if event.result_id is None else event.time
+                candidate = _Candidate(event, Rank.of(batch, event.seq, window_ns, 0))
                 if candidate.replaces(self._latest.get(name)):
                     self._latest[name] = candidate
         if len(self._latest) > KEYS_MAX:

@@ -136,9 +136,9 @@ class Scanner:
         """Return the values of a route with `latest=True`, which has snapshots instead of an index."""
         async with self.log.follow([route]) as reader:
             await reader.entries.open()
-            values = await load_values(self.refusals, self.log, reader)
+            tables = await load_values(self.refusals, self.log, reader)
         self.on_progress()
-        return values
+        return (value.batch() for value in tables[route.address])
 
     def _record_unreadable(self, route: Route[Any], header: Header) -> None:
         self.refusal = self.log.opener.earlier_keys.refusal(route, header)

@@ -1,19 +1,16 @@
 """Builds the newest event of every key of a route from its stored batches and snapshots.
 
-In a `LatestTable`, the later entry wins. Once an entry has a fencing token, later entries with a lower token
-are ignored. A snapshot records the offset up to which it was taken, so it never replaces a value that it did
-not include, regardless of when it arrives.
-
-`TaskTokens` interprets the fencing tokens on the outputs of consumers. Each task has its own election, and
-its changelog has already fenced its outputs, so these tokens do not exclude any writer of the route. They
-only order the outputs of one task, which its former nodes may store again at any time.
+The event with the highest `Rank` wins. Once an entry has a fencing token, later entries with a lower token
+are ignored. A snapshot keeps the ranks of its values, so it does not matter when it arrives.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from typing import Annotated, Final
+from itertools import islice, repeat
+from operator import itemgetter
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -22,36 +19,18 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, Sections
-from meshfold_mesh.log.offset import SOURCES_MAX, ReaderOffset
+from meshfold_mesh.log.latest_order import Rank, capped_hlc, fencing_token
+from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_native import newest_in_batch
 
-__all__ = ("FENCE", "SNAPSHOT_PART", "LatestTable", "SnapshotPart", "TaskTokens")
+__all__ = ("FENCE", "SNAPSHOT_PART", "LatestTable", "LatestValue", "SnapshotPart")
 
 _PAYLOADS: Final = Codec("log.snapshot_payloads", list[bytes])
 
 
-class TaskTokens:
-    """The highest token of each task that was heard lately."""
-
-    def __init__(self) -> None:
-        self._highest: dict[bytes, int] = {}
-
-    def fence(self, batch: Batch) -> Batch:
-        """Return the output of a task without its token, and `late` if a later run came first.
-
-        Other batches stay as they are.
-        """
-        if batch.producer == batch.sender:
-            return batch
-        highest = self._highest[batch.producer] = max(self._highest.pop(batch.producer, 0), batch.token)
-        if len(self._highest) > SOURCES_MAX:
-            del self._highest[next(iter(self._highest))]
-        return replace(batch, token=0, late=batch.late or batch.token < highest)
-
-
 #: Bytes of values in one part of a snapshot, each counted with `ROW_BYTES` more.
 PART_BYTES: Final = 384 * 1024
-ROW_BYTES: Final = 57
+ROW_BYTES: Final = 66
 
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
@@ -64,6 +43,7 @@ class _Row(msgspec.Struct, array_like=True):
     schema_id: _Tag
     meta: bytes
     hlc: Annotated[int, msgspec.Meta(ge=0)] = 0
+    token: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class SnapshotPart(msgspec.Struct, array_like=True):
@@ -101,132 +81,187 @@ FENCE: Final = Sections(
 )
 
 
+#: A result of `newest_in_batch`.
+_Event = tuple[str | None, int, bytes, bytes, int | None, bool]
+
+
+class _Frame(NamedTuple):
+    """What the values from one frame have in common."""
+
+    #: without its sections
+    batch: Batch
+    #: the fencing token with which they were published, and that of their entry, which may be a snapshot
+    token: int
+    entry_token: int
+    is_snapshot: bool = False
+
+
+class LatestValue(NamedTuple):
+    """One encoded event."""
+
+    frame: _Frame
+    event: _Event
+
+    @property
+    def key(self) -> str | None:
+        """Its encoded full key."""
+        return self.event[0]
+
+    @property
+    def rank(self) -> Rank:
+        """Its place in the order."""
+        return Rank.of(self.frame.batch, self.event[1], self.event[4], self.frame.token)
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether it is a provisional result."""
+        return self.event[5]
+
+    def replaces(self, known: LatestValue) -> bool:
+        """Return whether it wins against a value that was read earlier."""
+        # A snapshot could state any number for the event of another writer.
+        is_unproven = known.frame.is_snapshot and not self.frame.batch.late
+        return self.rank.replaces(known.rank._replace(seq=0) if is_unproven else known.rank)
+
+    def batch(self) -> Batch:
+        """Return it as a batch."""
+        _, seq, meta, payload, _, _ = self.event
+        head = self.frame.batch
+        return replace(
+            head, first_seq=seq, meta=meta, payload=None if head.payload is None else payload, late=False
+        )
+
+
 class LatestTable:
-    """A table that batches are applied to in the order of the stream.
+    """The values of one route. Batches are applied to it in the order of the stream.
 
     :param offset: that of the log reader; a complete snapshot adds its own to it
     """
 
     def __init__(self, offset: ReaderOffset) -> None:
         self._offset = offset
-        #: for each key the newest event of each incarnation, as a batch of its own; the last one wins
-        self._keys: dict[str | None, list[Batch]] = {}
-        #: consecutive batches of one writer: the first, and the newest event of each key.
-        #: They are merged without a Python loop
-        self._run: Batch | None = None
-        self._run_rows: dict[str | None, tuple[int, bytes, bytes]] = {}
+        self._keys: dict[str | None, tuple[_Frame, _Event]] = {}
         self._parts: dict[bytes, set[int]] = {}
         #: the highest fencing token
         self.token = 0
-        #: batches of a log reader pass through it before they are applied
-        self.tasks = TaskTokens()
+        #: no value has a later timestamp, or a higher token of a task
+        self._hlc = self._task_token = 0
 
-    def __iter__(self) -> Iterator[Batch]:
-        self._end_run()
-        return (of_key[-1] for of_key in self._keys.values() if of_key)
+    def __iter__(self) -> Iterator[LatestValue]:
+        """Yield the values in the order of publication."""
+        ordered = sorted(self._keys.values(), key=lambda value: (value[0].batch.hlc, value[1][1]))
+        return map(LatestValue._make, ordered)
 
-    def apply(self, batch: Batch) -> None:
-        """Apply a batch.
+    def get(self, key: str | None) -> LatestValue | None:
+        """Return the value of an encoded full key."""
+        return LatestValue(*self._keys[key]) if key in self._keys else None
+
+    def add(self, value: LatestValue) -> bool:
+        """Keep a value if it replaces that of its key. Return whether it does."""
+        known = self.get(value.key)
+        if is_latest := known is None or value.replaces(known):
+            self._keep(value)
+        return is_latest
+
+    def _keep(self, value: LatestValue) -> None:
+        rank = value.rank
+        self._keys[value.key] = value
+        self._hlc = max(self._hlc, rank.hlc)
+        self._task_token = max(self._task_token, rank.task_token)
+
+    def limit(self, keys_max: int) -> None:
+        """If it has more keys, forget the older half."""
+        if len(self._keys) > keys_max:
+            self._keys = {value.key: value for value in islice(self, len(self._keys) - keys_max // 2, None)}
+
+    def apply(self, batch: Batch) -> list[LatestValue] | None:
+        """Apply a batch. Return the values that a reader gets for it, or None if it gets the whole batch.
 
         :raises FrameRejected: with reason `batch` or `snapshot` if it is malformed
         """
+        token = fencing_token(batch)
+        changes: list[LatestValue] | None = []
         if batch.schema_id == SNAPSHOT_SCHEMA:
-            self._apply_part(batch)
-        elif batch.token >= self.token:
-            self._apply_events(batch)
-        self.token = max(self.token, batch.token)
+            self._apply_part(batch, token)
+        elif token >= self.token:
+            changes = self._apply_events(batch, token)
+        self.token = max(self.token, token)
+        return changes
 
-    def _apply_events(self, batch: Batch) -> None:
-        rows = newest_in_batch(
+    def _apply_events(self, batch: Batch, token: int) -> list[LatestValue] | None:
+        events = newest_in_batch(
             batch.meta, batch.payload, batch.route.addr.tag, batch.producer, batch.incarnation
         )
-        if rows is None:
+        if events is None:
             raise FrameRejected("batch", "the frame has no valid batch")
-        run = self._run
-        if run is None or run.late or batch.late or _writer(run) != _writer(batch):
-            self._end_run()
-            self._run = batch
-        self._run_rows.update(rows)
+        if batch.seen:
+            events = [event for event in events if event[1] >= batch.first_seq + batch.seen]
+        frame = _Frame(_head(batch), token, token)
+        task_token = batch.token - token
+        is_newest = frame.batch.hlc >= self._hlc and task_token >= self._task_token and not batch.late
+        if is_newest and set(map(itemgetter(4), events)) == {None}:
+            # The usual case needs no loop in Python.
+            self._keys.update(zip(map(itemgetter(0), events), zip(repeat(frame), events), strict=True))
+            self._hlc, self._task_token = frame.batch.hlc, task_token
+            return None
+        return self._compare([LatestValue(frame, event) for event in events])
 
-    def _end_run(self) -> None:
-        batch = self._run
-        rows = self._run_rows
-        self._run = None
-        self._run_rows = {}
-        if batch is None:
-            return
-        ids = batch.producer, batch.incarnation
-        for key, (seq, meta, payload) in sorted(rows.items(), key=lambda row: row[1][0]):
-            known = self._keys.pop(key, [])
-            others = [value for value in known if (value.producer, value.incarnation) != ids]
-            value = _value(
-                batch,
-                _Row(key, *ids, seq, batch.schema_id, meta, batch.hlc),
-                batch.payload and payload,
-                batch.description,
-            )
-            if not batch.late:
-                known = [*others, value]
-            elif len(others) == len(known):
-                known = [value, *known]
-            else:
-                known = [
-                    value if other.source == value.source and other.first_seq < seq else other
-                    for other in known
-                ]
-            self._keys[key] = known
+    def _compare(self, values: list[LatestValue]) -> list[LatestValue] | None:
+        changes: list[LatestValue] = []
+        displaced: dict[str | None, LatestValue] = {}
+        for value in values:
+            if self.add(value):
+                changes.append(value)
+                displaced.pop(value.key, None)
+            elif (known := LatestValue(*self._keys[value.key])).is_provisional and (
+                value.rank.window_ns is not None and not value.is_provisional
+            ):
+                # A reader of final results needs this one. The others then get the newest window again.
+                changes.append(value)
+                displaced[value.key] = known
+        return None if len(changes) == len(values) and not displaced else [*changes, *displaced.values()]
 
-    def _apply_part(self, batch: Batch) -> None:
+    def _apply_part(self, batch: Batch, token: int) -> None:
         part, payloads = SnapshotPart.of(batch)
-        for row in part.rows:
-            # No later event would replace a value that is listed under another key.
-            events = newest_in_batch(row.meta, None, batch.route.addr.tag, row.producer, row.incarnation)
-            if events is None or list(dict(events)) != [row.key]:
-                raise FrameRejected("snapshot", "a row has no event of its key")
-        part.offset.date_snapshot(batch.stored_ns)
-        self._end_run()
-
-        def is_included(batch: Batch) -> bool:
-            return part.offset.has(batch.source, batch.first_seq, batch.first_seq, batch.hlc)
-
-        if part.count and part.index + 1 == part.count and batch.token:
+        values = [_value_of(batch, part, *row) for row in zip(part.rows, payloads, strict=True)]
+        offset = part.offset
+        # The reader of a fleet has one offset for all routes.
+        offset.sources = {name: seen for name, seen in offset.sources.items() if name[:8] == batch.route.tag}
+        offset.date_snapshot(batch.stored_ns)
+        for value in values:
+            known = self.get(value.key)
+            if (
+                known is None
+                or known.frame.entry_token < token
+                or offset.has(known.frame.batch.source, known.rank.seq, known.rank.seq, known.rank.hlc)
+                or not known.replaces(value)
+            ):
+                self._keep(value)
+        if part.count and part.index + 1 == part.count and token:
             # Values with a lower token are either among its rows, or were stored after the token had risen.
-            self._keys = {
-                key: [value for value in known if value.token >= batch.token]
-                for key, known in self._keys.items()
-            }
-        for row, payload in zip(part.rows, payloads, strict=True):
-            newer = [value for value in self._keys.get(row.key, ()) if not is_included(value)]
-            self._keys[row.key] = [_value(batch, row, payload, part.schemas.get(row.schema_id, b"")), *newer]
+            self._keys = {key: value for key, value in self._keys.items() if value[0].entry_token >= token}
         parts = self._parts.setdefault(part.snapshot, set())
         parts.add(part.index)
         if len(parts) == part.count:
-            self._offset.merge(part.offset)
+            self._offset.merge(offset)
 
     def snapshot(self) -> list[Sections]:
         """Return the table as the parts of a snapshot."""
-        self._end_run()
         groups = [list[tuple[_Row, bytes]]()]
         size = 0
         name = os.urandom(8)
-        described = {value.schema_id: value.description for value in self if value.description}
-        for key, known in self._keys.items():
-            for newest in known[-1:]:
-                more = ROW_BYTES + len(key or "") + len(newest.meta) + len(newest.payload or b"")
-                if size and size + more > PART_BYTES:
-                    groups = [*groups, []]
-                    size = 0
-                row = _Row(
-                    key,
-                    newest.producer,
-                    newest.incarnation,
-                    newest.first_seq,
-                    newest.schema_id,
-                    newest.meta,
-                    newest.hlc,
-                )
-                groups[-1].append((row, newest.payload or b""))
-                size += more
+        described: dict[bytes, bytes] = {}
+        for key, (frame, (_, seq, meta, payload, _, _)) in self._keys.items():
+            more = ROW_BYTES + len(key or "") + len(meta) + len(payload)
+            if size and size + more > PART_BYTES:
+                groups.append([])
+                size = 0
+            head = frame.batch
+            if head.description:
+                described[head.schema_id] = head.description
+            row = _Row(key, head.producer, head.incarnation, seq, head.schema_id, meta, head.hlc, frame.token)
+            groups[-1].append((row, payload))
+            size += more
 
         def part_of(index: int, rows: list[_Row]) -> SnapshotPart:
             schemas = {row.schema_id: described.get(row.schema_id, b"") for row in rows}
@@ -243,25 +278,44 @@ class LatestTable:
         ]
 
 
-def _value(batch: Batch, row: _Row, payload: bytes | None, description: bytes) -> Batch:
+def _head(batch: Batch) -> Batch:
     return Batch(
         seq=batch.seq,
         route=batch.route,
         sender=batch.sender,
-        producer=row.producer,
-        incarnation=row.incarnation,
-        first_seq=row.seq,
+        producer=batch.producer,
+        incarnation=batch.incarnation,
+        first_seq=batch.first_seq,
         count=1,
-        schema_id=row.schema_id,
-        meta=row.meta,
-        payload=payload,
+        schema_id=batch.schema_id,
+        meta=b"",
+        payload=None if batch.payload is None else b"",
         token=batch.token,
-        hlc=row.hlc,
-        description=description,
+        late=batch.late,
+        hlc=capped_hlc(batch.hlc, batch.stored_ns),
+        description=batch.description,
+        stored_ns=batch.stored_ns,
     )
 
 
-def _writer(batch: Batch) -> tuple[bytes, int, bytes, int]:
-    # Only one merge rule needs the clock of each value.
-    hlc = batch.hlc if batch.route.schema.merge == "last_writer" else 0
-    return batch.source, batch.token, batch.schema_id, hlc
+def _value_of(batch: Batch, part: SnapshotPart, row: _Row, payload: bytes | None) -> LatestValue:
+    events = newest_in_batch(row.meta, None, batch.route.addr.tag, row.producer, row.incarnation)
+    # No later event would replace a value that is listed under another key.
+    if events is None or [event[0] for event in events] != [row.key]:
+        raise FrameRejected("snapshot", "a row has no event of its key")
+    head = replace(
+        _head(batch),
+        producer=row.producer,
+        incarnation=row.incarnation,
+        schema_id=row.schema_id,
+        token=0,
+        late=False,
+        hlc=capped_hlc(row.hlc, batch.stored_ns),
+        description=part.schemas.get(row.schema_id, b""),
+    )
+    *_, window_ns, is_provisional = events[0]
+    token = fencing_token(batch)
+    return LatestValue(
+        _Frame(head, min(row.token, token), token, is_snapshot=True),
+        (row.key, row.seq, row.meta, payload or b"", window_ns, is_provisional),
+    )

@@ -7,6 +7,7 @@ other owners.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from meshfold_mesh.log.client.entry_reader import RETRY_S
 from meshfold_mesh.log.disk.outbox import Outbox
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, Sections
+from meshfold_mesh.log.latest_order import fencing_token
 from meshfold_mesh.log.reading.latest_table import FENCE, LatestTable
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.member.refusals import Refusals
@@ -50,19 +52,21 @@ async def check_token(log: DurableLog, log_reader: LogReader, batch: Batch) -> N
             raise FrameRejected("fence", f"no election has issued the token {batch.token}")
 
 
-async def load_values(refusals: Refusals, log: DurableLog, log_reader: LogReader) -> LatestTable:
-    """Read what is stored of a route. It raises the errors of `LogReader.next`."""
-    values = LatestTable(log_reader.offset)
-    async for stored in log_reader.backlog():
-        batch = values.tasks.fence(stored)
+async def load_values(
+    refusals: Refusals, log: DurableLog, log_reader: LogReader
+) -> defaultdict[str, LatestTable]:
+    """Return the stored values by the address of their route. It raises the errors of `LogReader.next`."""
+    tables = defaultdict[str, LatestTable](lambda: LatestTable(log_reader.offset))
+    async for batch in log_reader.backlog():
+        values = tables[batch.route.address]
         try:
-            if batch.token > values.token:
+            if fencing_token(batch) > values.token:
                 await check_token(log, log_reader, batch)
             values.apply(batch)
         except FrameRejected as error:
             refusals.reject(error.reason, batch.route.text)
         await asyncio.sleep(0)
-    return values
+    return tables
 
 
 class SnapshotWriter:
@@ -124,7 +128,7 @@ class SnapshotWriter:
         declared = outbox.declared
         assert declared is not None
         async with self._log.follow([self._route]) as log_reader:
-            values = await load_values(self._refusals, self._log, log_reader)
+            values = (await load_values(self._refusals, self._log, log_reader))[self._route.address]
         if log_reader.deduplicator.entry_seq:
             own = log_reader.offset.sources.get(
                 self._route.addr.tag + me.graph.producer + me.graph.incarnation

@@ -1,0 +1,105 @@
+"""Every reader of latest values has the one that was published last, whatever the order of the uploads."""
+
+from __future__ import annotations
+
+import random
+import time
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.support.storing import collect
+from meshfold.testing import SimulatedMesh
+
+RULES = """
+[roles.member]
+publishes = ["plant/>"]
+reads = ["plant/>"]
+[nodes]
+member = ["panel-*", "kiln", "office"]
+"""
+pytestmark = pytest.mark.mesh(rules=RULES)
+
+MINUTE = 60 * 10**9
+RETAINED = mf.route("plant/kiln/retained", int, retention="7d")
+COMPACTED = mf.route("plant/kiln/compacted", int, latest=True)
+
+
+def values_of(events: dict[Any, mf.Event[int]]) -> dict[Any, int]:
+    return {key: event.value for key, event in events.items()}
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
+async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: int) -> None:
+    mesh = simulated_mesh
+    chance = random.Random(seed)
+    *panels, kiln = await mesh.start("panel-1", "panel-2", "kiln")
+    readers = [(node, route) for node in (*panels, kiln) for route in (RETAINED, COMPACTED)]
+    received = [collect(node, route) for node, route in readers]
+    for node, route in readers:
+        await node.read(route, latest=True).ready()
+    expected: dict[str, int] = {}
+    for phase in range(4):
+        outages = [mesh.disconnect(panel.name) for panel in chance.sample(panels, phase % 3)]
+        for value in range(10 * phase, 10 * phase + 8):
+            panel = chance.choice(panels)
+            expected[key := chance.choice("abc")] = value
+            for route in RETAINED, COMPACTED:
+                await panel.publish(route, value, key=key)
+            await mesh.advance(0.5)
+        for outage in outages:
+            outage.end()
+            await mesh.advance(20)
+        for node, route in readers:
+            assert values_of(node.graph.latest_by_key(route)) == expected, (phase, node.name, route)
+            assert values_of(await node.latest(route)) == expected
+
+    for events in received:
+        for key in expected:
+            values = [event.value for event in events if event.key == key]
+            assert values == sorted(values)
+    office = await mesh.start("office")
+    for route in RETAINED, COMPACTED:
+        await office.read(route, latest=True).ready()
+        assert values_of(office.graph.latest_by_key(route)) == expected
+
+
+async def test_the_correction_of_an_old_window_is_not_the_latest_value(simulated_mesh: SimulatedMesh) -> None:
+    kiln, running, new = await simulated_mesh.start("kiln", "panel-1", "panel-2")
+    sums = mf.route("plant/kiln/sums", int, retention="7d")
+    kiln.pipe(RETAINED).window(width="1m", aggregate=mf.sum_(), grace="3m").into(sums, name="sums")
+    finals = collect(running, sums)
+    running.read(sums, latest=True)
+    start = (time.time_ns() // MINUTE - 9) * MINUTE
+
+    async def publish(*readings: tuple[int, int]) -> None:
+        for minute, value in readings:
+            await kiln.publish(RETAINED, value, time=start + minute * MINUTE + 1)
+            await simulated_mesh.advance(3)
+
+    await publish((0, 100), (1, 200), (2, 300), (3, 400), (0, 1))
+    await new.read(sums, latest=True).ready()
+    for latest in running.graph.latest_by_key(sums), new.graph.latest_by_key(sums), await new.latest(sums):
+        assert values_of(latest) == {None: 300}
+    await publish((4, 500))
+    assert [event.value for event in finals] == [101]
+    assert values_of(running.graph.latest_by_key(sums)) == {None: 400}
+
+
+async def test_a_fleet_has_the_latest_values_of_devices_that_are_offline(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    levels = mf.route("plant/{panel}/level", int, latest=True)
+    first, second, office = await simulated_mesh.start("panel-1", "panel-2", "office")
+    for panel, value in (first, 1), (first, 2), (second, 3):
+        await panel.publish(levels.of(panel.name), value, until="broker")
+    simulated_mesh.disconnect("panel-1")
+    handled: list[int] = []
+    await office.on(levels, name="show")(lambda level: handled.append(level)).ready()
+    await simulated_mesh.advance(1)
+    assert sorted(handled) == [2, 3]
+    await second.publish(levels.of("panel-2"), 4, until="broker")
+    await simulated_mesh.advance(1)
+    assert handled[2:] == [4]
+    assert values_of(await office.latest(levels)) == {("panel-1", None): 2, ("panel-2", None): 4}
