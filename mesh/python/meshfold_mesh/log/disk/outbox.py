@@ -172,6 +172,12 @@ class Outbox:
         self.last_at_start = self.last
         if self.rows.is_shared:
             self.position = await self._last_position()
+            if self.position != progress.position[1]:
+                # The last row tells only of its own run, so this must be on disk with the next one.
+                self._pending_save = msgspec.structs.replace(
+                    progress, position=(self.last_batch, self.position)
+                )
+                self.rows.store.put_lazily(f"outbox/{self.rows.name}", _PROGRESS.encode(self._pending_save))
         self.rows.reopen(self.last, is_empty=not self.size_bytes)
         self.is_open = True
         self.notify()
