@@ -40,6 +40,7 @@ NATS = "statefulset/demo-meshfold-nats"
 ROOT = "demo-meshfold-root"
 UNLOCK = "demo-meshfold-unlock"
 MESH = "demo-meshfold-mesh"
+LINKS = "demo-meshfold-mesh-links"
 CA = "demo-meshfold-nats-ca"
 CERTIFICATE = "demo-meshfold-nats-tls"
 TIMEOUT = f"--timeout={WAIT_S}s"
@@ -235,8 +236,17 @@ def test_a_replaced_worker_without_a_volume_is_retired() -> None:
         eventually(lambda: members("source").isdisjoint(before))
 
 
-def test_the_controller_can_create_only_its_own_secrets() -> None:
-    other = json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "other"}})
+def test_the_controller_cannot_create_a_secret_with_the_token_of_another_account() -> None:
+    run("kubectl", "delete", "secret", LINKS)
+    metadata = {"name": LINKS, "annotations": {"kubernetes.io/service-account.name": "default"}}
+    other = json.dumps(
+        {
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "type": "kubernetes.io/service-account-token",
+            "metadata": metadata,
+        }
+    )
     for verb in (["create"], ["apply", "--server-side"]):
         with pytest.raises(AssertionError, match="forbidden"):
             run("kubectl", *verb, f"--as=system:serviceaccount:default:{VOTERS}", "--filename=-", given=other)
@@ -303,9 +313,10 @@ def test_the_servers_load_a_renewed_certificate_without_a_restart_or_a_loss() ->
     assert sorted(of_servers("containerID")) == containers
 
 
-def test_the_voters_create_a_deleted_secret_of_the_mesh_again() -> None:
+def test_a_deleted_secret_of_the_mesh_returns_when_the_chart_is_applied() -> None:
     before = secret(MESH)["data"]
     run("kubectl", "delete", "secret", MESH)
+    upgrade()
     eventually(lambda: secret(MESH).get("data", {}).keys() >= before.keys())
     after = secret(MESH)["data"]
     assert (after["cluster"], after["route-password"]) == (before["cluster"], before["route-password"])
@@ -340,7 +351,7 @@ def test_uninstall_keeps_volumes_and_secrets_and_a_new_release_continues_the_mes
     before = voters()
     run("helm", "uninstall", "demo", "--wait", "--cascade=foreground", TIMEOUT)
     left = run("kubectl", "get", "secrets,statefulsets,deployments,roles", "--output=name")
-    assert left.split() == [f"secret/{name}" for name in (MESH, CA, CERTIFICATE, ROOT)]
+    assert left.split() == [f"secret/{name}" for name in (MESH, LINKS, CA, CERTIFICATE, ROOT)]
     install()
     assert voters() == before
     flowing()

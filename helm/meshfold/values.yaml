@@ -1,7 +1,7 @@
 # A line that begins with `# --` describes the value below it. tools/chart_values.py writes these lines into the table of the
 # manual. values.schema.json rejects values that are not in this file.
 
-# -- Replaces the name of the chart in the names of all objects.
+# -- Replaces the name of the chart in the names and selectors of all objects. It cannot be changed after the installation.
 nameOverride: ""
 # -- Replaces the whole name of all objects, which is otherwise made of the release and the chart.
 fullnameOverride: ""
@@ -35,7 +35,7 @@ dev:
 mesh:
   # -- Name of the mesh: a-z, 0-9 and -, at most 48 characters.
   name: mesh
-  # -- Restore the mesh from backups, instead of creating one. While it is set, the first voter waits for its backup, and no worker starts.
+  # -- Restore the mesh from backups, instead of creating one. In an empty namespace, the first voter waits for its backup, and no worker starts until you remove the value. An existing mesh is not replaced: its workers keep running, but new kinds of workers do not start, and no member is retired.
   restore: false
   root:
     # -- Secret with the passphrase that encrypts the root key of the mesh. The voters can read it until you delete it. Empty: an install hook generates a passphrase, in an immutable secret that the voters cannot read and that stays after `helm uninstall`.
@@ -288,7 +288,7 @@ networkPolicy:
   enabled: true
   # -- Peers that can connect to the health port, in addition to the voters. Empty: all pods of the namespace.
   ingressFrom: []
-  # -- Allow outgoing connections only to DNS, the voters' health port, the installed NATS servers and the peers in `egressTo`.
+  # -- Allow outgoing connections of nodes and NATS servers only to DNS, the voters' health port, the installed NATS servers and the peers in `egressTo`.
   restrictEgress: false
   # -- Egress rules for `restrictEgress`. Add the Kubernetes API server, and your own NATS server.
   egressTo: []
@@ -336,9 +336,9 @@ extraEnvFrom: []
 extraVolumes: []
 # -- Mounts of the additional volumes in every node.
 extraVolumeMounts: []
-# -- Additional containers in every pod.
+# -- Additional containers in the pods of voters and workers.
 extraContainers: []
-# -- Additional init containers in every pod.
+# -- Additional init containers in the pods of voters and workers.
 extraInitContainers: []
 # -- Additional Kubernetes objects. Each one is a map, or a string that is rendered as a template.
 extraObjects: []

@@ -131,11 +131,11 @@ def test_pods_may_stop_for_longer_than_their_code_may_run(chart: Chart) -> None:
         assert spec["terminationGracePeriodSeconds"] == 120 + CLOSING_S
 
 
-def test_only_the_controller_has_an_api_token(chart: Chart) -> None:
+def test_only_the_controller_and_hooks_have_an_api_token(chart: Chart) -> None:
     for where, spec in pods(chart.render(FULL)).items():
         for container in (*spec.get("initContainers", []), *spec["containers"]):
             mounts = {mount["name"] for mount in container.get("volumeMounts", [])}
-            assert ("api" in mounts) == (container["name"] in ("prepare", "control")), where
+            assert ("api" in mounts) == (container["name"] in ("prepare", "control", "mesh-secrets")), where
 
 
 @pytest.mark.parametrize("name", SETS)
@@ -146,6 +146,24 @@ def test_the_controller_can_write_no_object_that_the_chart_renders(chart: Chart,
     for rule in writing:
         assert rule["resources"] == ["secrets"] and rule["resourceNames"]
         assert not {("Secret", secret) for secret in rule["resourceNames"]} & objects.keys()
+
+
+def test_a_hook_creates_the_secrets_that_the_voters_write(chart: Chart) -> None:
+    objects = chart.render()
+    rules = objects["Role", VOTERS]["rules"]
+    assert not any("create" in rule["verbs"] for rule in rules)
+    (written,) = (rule["resourceNames"] for rule in rules if "patch" in rule["verbs"])
+    assert pods(objects)["Job", f"{RELEASE}-meshfold-mesh-secrets"]["containers"][0]["args"] == written
+
+
+def test_restricted_egress_lets_the_servers_reach_only_dns_each_other_and_listed_peers(chart: Chart) -> None:
+    objects = chart.render(BUNDLED | {"networkPolicy": FULL["networkPolicy"]})
+    policy = objects["NetworkPolicy", f"{RELEASE}-meshfold-nats"]["spec"]
+    assert policy["policyTypes"] == ["Ingress", "Egress"]
+    dns, servers, *listed = policy["egress"]
+    assert {port["port"] for port in dns["ports"]} == {53}
+    assert servers == {"to": [{"podSelector": policy["podSelector"]}]}
+    assert listed == FULL["networkPolicy"]["egressTo"]
 
 
 def test_by_default_only_the_install_hook_can_read_the_passphrase(chart: Chart) -> None:
@@ -391,7 +409,7 @@ def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) 
         spec = objects[kind, f"{RELEASE}-meshfold-{name}"]["spec"]
         (join,) = (one for one in spec["template"]["spec"]["volumes"] if one["name"] == "join")
         assert join["secret"]["items"] == [{"key": key, "path": "token"}]
-        assert key in plan.tokens()
+        assert key in plan.tokens(present=())
         assert (
             dict(label.split("=") for label in plan.selector_of(name).split(","))
             == spec["selector"]["matchLabels"]

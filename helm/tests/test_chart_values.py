@@ -88,6 +88,15 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"nats": {"replicas": 2}}, "'/nats/replicas': value must be one of 1, 3"),
     (BUNDLED | {"nats": {"extraConfig": "debug: true\ncluster { port: 1 }"}}, "can lose its store"),
     (merged(BUNDLED, {"broker": {"externalUrl": "nats://a:1"}}), "begin the URL with tls://"),
+    (BUNDLED | {"nats": {"extraConfig": "debug: false; jetstream {max_file: 5GB}"}}, "can lose its store"),
+    (BUNDLED | {"nats": {"extraConfig": "debug: false, 'JetStream': true"}}, "can lose its store"),
+    (
+        merged(BUNDLED, {"broker": {"externalUrl": "tls://a:1"}, "nats": {"tls": {"enabled": False}}}),
+        "begin the URL with nats://",
+    ),
+    ({"workers": [{"name": "link-checker"}]}, "link-checker would get the permissions"),
+    ({"workers": [{"name": "shop-ui"}, {"name": "shop"}]}, "shop-ui would get the roles of shop"),
+    ({"workers": [{"name": "config"}]}, "workers: the name config is taken"),
     (merged(BUNDLED, {"broker": {"tls": {"existingSecret": "ca"}}}), "use nats.tls"),
     ({"gatewayFiles": {"a.toml": ""}}, "gatewayFiles: the files are applied with the rules"),
     ({"gatewayFiles": {"a/../../b": ""}, "rules": "#"}, "does not match pattern"),
@@ -332,6 +341,7 @@ def test_no_secret_is_mounted_into_a_pod_that_does_not_need_it(chart: Chart) -> 
         "voters": {"broker-login", "ca"},
         "w": {"broker-login", "ca", "demo-meshfold-mesh"},
         "test": set(),
+        "secrets": set(),
     }
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import structs
 
 from meshfold_mesh.protocol.members import InviteRow, RecordedMember
-from meshfold_ops.deploy.kubernetes.plan import gone_members, is_due, voter_changes
+from meshfold_ops.deploy.kubernetes.plan import Plan, gone_members, is_due, voter_changes
 from meshfold_security.join import of_fleet
 
 DAY_MS = 86_400_000
@@ -49,6 +49,11 @@ def test_the_member_of_a_removed_pod_is_kept_until_its_volume_claim_is_deleted()
 def test_a_kind_does_not_claim_the_members_of_a_kind_with_a_longer_name() -> None:
     assert of_fleet("web", "web-0123abcd")
     assert not of_fleet("web", "web-api-0123abcd")
+
+
+def test_a_restore_keeps_the_tokens_that_workers_mount_and_creates_no_others() -> None:
+    plan = Plan("plant", "", 1, ["old", "new"], "", "unlock", "passphrase", True, restore=True)
+    assert plan.tokens(present=["token.old", "token.removed"]) == ["token.voter-0", "token.old"]
 
 
 def test_a_token_is_due_after_half_of_its_time_or_uses() -> None:

@@ -13,7 +13,7 @@
 {{- $_ := set $plan "rules" . }}
 {{- if kindIs "map" . }}{{ include "meshfold.restoreIntegers" . }}{{ $_ := set $plan "rules" (toToml .) }}{{ end }}
 {{- end }}
-# The controller only reads this Secret. It creates those that it writes. The chart must not render them,
+# The controller only reads this Secret. A hook creates those that it writes. The chart must not render them,
 # because replacing or pruning the chart's objects would erase their entries.
 apiVersion: v1
 kind: Secret
@@ -31,7 +31,7 @@ kind: Role
 metadata: {{- include "meshfold.metadata" (list $ "voters") | nindent 2 }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh-plan"], verbs: [get]}
-  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh", "{{ $full }}-mesh-links"], verbs: [get, create, patch]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh", "{{ $full }}-mesh-links"], verbs: [get, patch]}
   {{- range .Values.links.join }}
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ quote .existingSecret }}], verbs: [get]}
   {{- end }}

@@ -133,7 +133,19 @@ metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "meshfold.componentSelector" $component | nindent 6 }}
+  {{- if .Values.networkPolicy.restrictEgress }}
+  policyTypes: [Ingress, Egress]
+  egress:
+    - ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]
+    - to:
+        - podSelector:
+            matchLabels: {{- include "meshfold.componentSelector" $component | nindent 14 }}
+    {{- with .Values.networkPolicy.egressTo }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  {{- else }}
   policyTypes: [Ingress]
+  {{- end }}
   ingress:
     - ports: [{port: nats, protocol: TCP}]
     - from:

@@ -49,19 +49,31 @@
 {{- if and .Values.nats.tls.enabled (contains "nats://" .Values.broker.externalUrl) -}}
 {{- fail "broker.externalUrl: the installed NATS servers use TLS: begin the URL with tls://" -}}
 {{- end -}}
-{{- if regexMatch `(?im)^\s*"?(cluster|gateway|jetstream|store_?dir)\b` .Values.nats.extraConfig -}}
+{{- if and (not .Values.nats.tls.enabled) (contains "tls://" .Values.broker.externalUrl) -}}
+{{- fail "broker.externalUrl: nats.tls.enabled is false: enable it, or begin the URL with nats://" -}}
+{{- end -}}
+{{- if regexMatch `(?im)(^|[\r;,{}])\s*["']?\s*(cluster|gateway|jetstream|store_?dir)\b` .Values.nats.extraConfig -}}
 {{- fail "nats.extraConfig: with other settings for cluster, gateway or jetstream, a server can lose its store: use nats.replicas and nats.syncInterval, or your own servers" -}}
 {{- end -}}
 {{- end -}}
 {{- if and .Values.gatewayFiles (not .Values.rules) -}}
 {{- fail "gatewayFiles: the files are applied with the rules that name them: set rules" -}}
 {{- end -}}
-{{- $taken := list "voters" "nats" "nats-peers" "metrics" "test" -}}
+{{- $taken := list "voters" "nats" "nats-peers" "metrics" "test" "config" -}}
 {{- range $workers -}}
 {{- if or (has .name $taken) (hasPrefix "voter-" .name) -}}
 {{- fail (printf "workers: the name %s is taken: choose another one" .name) -}}
 {{- end -}}
 {{- $taken = append $taken .name -}}
+{{- if hasPrefix "link-" .name -}}
+{{- fail (printf "workers: %s would get the permissions of the nodes that run links: choose another name, or link to run them" .name) -}}
+{{- end -}}
+{{- $name := .name -}}
+{{- range $workers -}}
+{{- if hasPrefix (print $name "-") .name -}}
+{{- fail (printf "workers: %s would get the roles of %s, because %s-* matches both: rename one of them" .name $name $name) -}}
+{{- end -}}
+{{- end -}}
 {{- if and .command (or .gateway.files .read) -}}
 {{- fail (printf "workers: %s has a command, which runs instead of gateway.files and read: remove one of them" .name) -}}
 {{- end -}}
@@ -81,7 +93,7 @@
 {{- fail (printf "workers: minReplicas of %s is greater than maxReplicas" .name) -}}
 {{- end -}}
 {{- end -}}
-{{- if and (or .Values.links.join .Values.links.invite) (not (regexMatch "(^| )link( |-|$)" (join " " $taken))) -}}
+{{- if and (or .Values.links.join .Values.links.invite) (not (has "link" $taken)) -}}
 {{- fail "links: no worker runs them: add {name: link} to workers" -}}
 {{- end -}}
 {{- if and .Values.broker.tls.certKey (not .Values.broker.tls.keyKey) -}}

@@ -85,6 +85,49 @@ def test_the_install_hook_gives_the_voters_a_passphrase_only_once(secrets: Secre
     assert secrets.keys() == {"mesh", "mesh-plan"}
 
 
+def test_the_install_hook_does_not_replace_the_passphrase_of_a_backup(secrets: Secrets) -> None:
+    # The hook runs again before the first voter has started.
+    store_passphrase(b"second", "mesh", "root", "unlock", "passphrase")
+    kept = secrets.pop("root")
+    with pytest.raises(ConfigError, match=r"set mesh\.restore"):
+        store_passphrase(b"third", "mesh", "root", "unlock", "passphrase")
+    assert secrets["unlock"] == kept and "root" not in secrets
+
+
+@pytest.mark.parametrize(
+    ("finds_voters", "claim", "is_retired"),
+    [(False, "other", False), (True, "state-demo-web-0", False), (True, "state-demo-web-ui-0", True)],
+)
+def test_changed_labels_retire_no_member(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    secrets: Secrets,
+    finds_voters: bool,
+    claim: str,
+    is_retired: bool,
+) -> None:
+    def list_objects(resource: str, **query: str) -> dict[str, str]:
+        if resource == "persistentvolumeclaims":
+            return {} if query else {claim: "1"}
+        return {"demo-voters-0": "2"} if finds_voters and "voters" in query["labelSelector"] else {}
+
+    commands: list[tuple[str, ...]] = []
+    offline = msgspec.structs.replace(ALIVE, name="web-0123abcd", alive=False)
+    listing = SimpleNamespace(voters=[], nodes=[offline], name=offline.name)
+    secrets["mesh"] = {"kind.web": b"web"}
+    pod = VoterPod("mesh", "demo-voters-0", tmp_path / "node")
+    prepare(pod, tmp_path / "token")
+    for name in ("leads", "apply_rules", "renew_tokens"):
+        monkeypatch.setattr(controller, name, lambda argument: True)
+    monkeypatch.setattr(controller, "GONE_S", 0)
+    monkeypatch.setattr(VoterPod, "read", lambda *arguments: listing)
+    monkeypatch.setattr(VoterPod, "run", lambda pod, *words, **options: commands.append(words))
+    monkeypatch.setattr(membership, "node_at", lambda host, port: None)
+    monkeypatch.setattr(api, "_list", list_objects)
+    controller.Controller(0).step(pod)
+    assert (("node", "retire", offline.id) in commands) == is_retired
+
+
 def test_only_the_node_of_a_pod_becomes_a_voter_and_then_the_copy_of_the_passphrase_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secrets: Secrets
 ) -> None:

@@ -16,6 +16,7 @@ from typing import Final, NoReturn
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
+from meshfold_ops.deploy.kubernetes.api import update_secret
 from meshfold_ops.deploy.kubernetes.certificates import create_ca, issue_certificate
 from meshfold_ops.deploy.kubernetes.controller import Controller
 from meshfold_ops.deploy.kubernetes.passphrase import store_passphrase
@@ -71,6 +72,11 @@ def _pod(secret: str) -> VoterPod:
     return VoterPod(secret, os.environ["POD_NAME"], _folder())
 
 
+def _mesh_secrets(*names: str) -> None:
+    for name in names:
+        _retry(partial(update_secret, name, {}), HOOK_S)
+
+
 def _passphrase(*arguments: str) -> None:
     _retry(partial(store_passphrase, secrets.token_urlsafe(32).encode(), *arguments), HOOK_S)
 
@@ -114,6 +120,7 @@ def _test(*hosts: str) -> None:
 
 
 _ROLES: Final[dict[str, Callable[..., None]]] = {
+    "mesh-secrets": _mesh_secrets,
     "passphrase": _passphrase,
     "certificate": _certificate,
     "check-store": _check_store,

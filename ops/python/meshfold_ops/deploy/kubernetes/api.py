@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
@@ -20,7 +21,7 @@ __all__ = ("active_pods", "delete_secret", "make_immutable", "read_secret", "upd
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S: Final = 20.0
 MANAGER: Final = "meshfold-controller"
-#: The labels of the Secrets that the controller creates. They must not include
+#: The labels of the Secrets that the hooks create. They must not include
 #: `app.kubernetes.io/instance`: Argo CD can track the objects of an application by that label, and prunes
 #: those that the chart does not render.
 LABELS: Final = {"app.kubernetes.io/managed-by": MANAGER, "app.kubernetes.io/part-of": "meshfold"}
@@ -38,7 +39,7 @@ def read_secret(name: str) -> dict[str, bytes]:
 def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
     """Set entries of a Secret atomically, and keep the others. None deletes an entry.
 
-    The Secret is created if it does not exist. Raises the same errors as `read_secret`.
+    A missing Secret is created, which only the hooks may do. Raises the same errors as `read_secret`.
     """
     data = {key: None if raw is None else b64encode(raw).decode() for key, raw in entries.items()}
     if not _request("PATCH", f"secrets/{name}", {"data": data}, missing_ok=True):
@@ -68,12 +69,14 @@ def active_pods(selector: str) -> dict[str, str]:
     return _list("pods", labelSelector=selector, fieldSelector="status.phase!=Succeeded,status.phase!=Failed")
 
 
-def volume_claims(selector: str) -> dict[str, str]:
-    """Return the id of each volume claim that matches a label selector, by name.
+def volume_claims(stateful_set: str) -> dict[str, str]:
+    """Return the id of each volume claim that a pod of a StatefulSet would mount, by name.
 
     Raises the same errors as `read_secret`.
     """
-    return _list("persistentvolumeclaims", labelSelector=selector)
+    # Kubernetes finds them by name. A claim that was restored, or has outlasted a release, has other labels.
+    pattern = re.compile(rf"state-{re.escape(stateful_set)}-\d+")
+    return {name: uid for name, uid in _list("persistentvolumeclaims").items() if pattern.fullmatch(name)}
 
 
 def _list(resource: str, **query: str) -> dict[str, str]:
@@ -109,6 +112,7 @@ def _request(
     except (OSError, httpx.HTTPError, httpx.InvalidURL, KeyError, ValueError) as error:
         raise ConfigError(
             f"{method} {path} failed at the Kubernetes API: {error}",
-            fix="run this in a voter's pod, and check its Role and the network policy",
+            fix="if a Secret was deleted, apply the chart again. Otherwise check the pod's Role and the"
+            " network policy",
             item=path,
         ) from error

@@ -76,7 +76,8 @@ class Controller:
         publish_voter_list(pod, known)
         workers = _worker_objects(pod)
         link_tokens = read_link_tokens(pod)
-        inputs = pod.plan, workers, api.active_pods(pod.plan.selector_of("voters")), link_tokens
+        voter_pods = api.active_pods(pod.plan.selector_of("voters"))
+        inputs = pod.plan, workers, voter_pods, link_tokens
         has_passphrase = pod.has_passphrase()
         if self._checked == (inputs, pod.entries, has_passphrase) and time.monotonic() < self._next_check:
             return
@@ -92,7 +93,9 @@ class Controller:
             api.delete_secret(pod.plan.root_secret)
             has_passphrase = False
             log.info("deleted the Secret %s, because no voter has to be changed", pod.plan.root_secret)
-        has_settled_members = pod.plan.restore or self._retire_members(pod, workers, members, wanted)
+        has_settled_members = not _may_retire(pod, voter_pods) or self._retire_members(
+            pod, workers, members, wanted
+        )
         checked = inputs, pod.entries, has_passphrase
         settled = (
             has_settled_voters
@@ -145,11 +148,31 @@ def _worker_objects(pod: VoterPod) -> dict[str, _WorkerObjects]:
     including the kinds that were removed from the release.
     """
     kinds = {*pod.plan.workers, *(name for key, name in pod.entries.items() if key.startswith("kind."))}
-    selectors = {kind: pod.plan.selector_of(kind) for kind in kinds}
     return {
-        kind: _WorkerObjects(api.active_pods(selector), api.volume_claims(selector))
-        for kind, selector in selectors.items()
+        kind: _WorkerObjects(
+            api.active_pods(pod.plan.selector_of(kind)), api.volume_claims(pod.stateful_set_of(kind))
+        )
+        for kind in kinds
     }
+
+
+def _may_retire(pod: VoterPod, voter_pods: dict[str, str]) -> bool:
+    """Return whether a missing pod and claim mean that a member is gone. If not, log the reason."""
+    if pod.plan.restore:
+        log.warning(
+            "mesh.restore is set, so new kinds of workers do not start, and no member is retired. This"
+            " release has a mesh, which no backup replaces: remove the value once the store is complete,"
+            " or restore into an empty namespace"
+        )
+        return False
+    if pod.name not in voter_pods:
+        log.error(
+            "no member is retired, because this pod lacks the labels %s: set nameOverride and the name of"
+            " the release back",
+            pod.plan.selector,
+        )
+        return False
+    return True
 
 
 def _require_majority(pod: VoterPod, present: int) -> None:

@@ -6,6 +6,7 @@ as soon as they have created the mesh and added each other.
 
 from __future__ import annotations
 
+from meshfold_core.errors import ConfigError
 from meshfold_ops.deploy.kubernetes import api
 from meshfold_ops.deploy.kubernetes.pod import log
 
@@ -19,10 +20,17 @@ def store_passphrase(
 
     An earlier passphrase is never copied, because Argo CD runs the hook at each sync.
 
-    :raises ConfigError: if the Kubernetes API fails
+    :raises ConfigError: if only the copy exists, as before a restore, or if the Kubernetes API fails
     """
     stored = api.read_secret(root_secret).get(entry)
     if stored is None and "cluster" not in api.read_secret(mesh_secret):
+        # The copy is written last, so an interrupted hook has not left it.
+        if api.read_secret(copy_secret):
+            raise ConfigError(
+                f"the Secret {copy_secret} exists, but this release has no mesh",
+                fix="to restore a backup, set mesh.restore. To create a new mesh, delete that Secret",
+                item=copy_secret,
+            )
         api.update_secret(root_secret, {entry: passphrase})
         stored = passphrase
     if stored == passphrase:

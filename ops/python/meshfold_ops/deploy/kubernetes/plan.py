@@ -65,14 +65,17 @@ class Plan(msgspec.Struct, frozen=True):
     restore: bool = False
 
     def selector_of(self, kind: str) -> str:
-        """Return the label selector of the pods and volume claims of a kind of workers."""
+        """Return the label selector of the pods of a kind of workers."""
         return f"{self.selector},app.kubernetes.io/component={kind}"
 
-    def tokens(self) -> list[str]:
-        """Return the entries of the join tokens that pods need, each as `token.NAME`."""
+    def tokens(self, present: Collection[str]) -> list[str]:
+        """Return the entries of the join tokens that pods need, each as `token.NAME`.
+
+        :param present: the entries that exist
+        """
         voters = (f"voter-{ordinal}" for ordinal in range(self.voters))
-        # New workers would process an incomplete store.
-        workers = () if self.restore else self.workers
+        # New workers would process an incomplete store. Those that have joined mount their token to restart.
+        workers = (name for name in self.workers if not self.restore or f"token.{name}" in present)
         return [f"token.{name}" for name in (*voters, *workers)]
 
 

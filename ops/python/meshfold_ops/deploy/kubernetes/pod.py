@@ -36,6 +36,7 @@ class VoterPod:
 
     def __init__(self, secret: str, name: str, folder: Path) -> None:
         self.secret = secret
+        self.name = name
         self._stateful_set, _, ordinal = name.rpartition("-")
         self.ordinal = int(ordinal)
         self.folder = folder
@@ -58,6 +59,10 @@ class VoterPod:
     def host_of(self, ordinal: int) -> str:
         """Return the DNS name of a voter's pod."""
         return f"{self._stateful_set}-{ordinal}.{self._stateful_set}"
+
+    def stateful_set_of(self, kind: str) -> str:
+        """Return the name that the StatefulSet of a kind of workers has, if they have volumes."""
+        return self._stateful_set.removesuffix("voters") + kind
 
     def context(self) -> Context | None:
         """Return the mesh of the pod's node, or None if the node has not joined one."""

@@ -88,7 +88,7 @@ def publish_mesh(pod: VoterPod) -> None:
     if pod.entries.get("cluster", cluster) != cluster:
         raise ConfigError(
             f"the volume of pod {pod.ordinal} belongs to another mesh than the Secret {pod.secret}",
-            fix="if the volume is the right one, delete that Secret, which the voters create again",
+            fix="if the volume is the right one, delete that Secret and apply the chart again",
         )
     if pod.entries.keys() >= {"cluster", "accounts.conf", "route-password"}:
         return

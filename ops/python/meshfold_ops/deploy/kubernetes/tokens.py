@@ -36,11 +36,11 @@ def renew_tokens(pod: VoterPod) -> None:
     """
     invites = {row.id: row for row in pod.read(InviteList, "invite", "--list").invites}
     ids = {key: _id_of(text) for key, text in pod.entries.items() if key.startswith("token.")}
-    for key in ids.keys() - pod.plan.tokens():
+    for key in ids.keys() - pod.plan.tokens(ids):
         for invite in [row for row in invites.values() if row.name == key.split(".")[1]]:
             pod.run("invite", f"--withdraw={invites.pop(invite.id).id}")
         pod.delete(key)
-    for key in pod.plan.tokens():
+    for key in pod.plan.tokens(ids):
         present = invites.get(ids.get(key, ""))
         if present is None or is_due(present, time.time_ns() // 1_000_000):
             name = key.removeprefix("token.")
