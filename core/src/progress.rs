@@ -98,6 +98,9 @@ pub enum News {
     Retired(i64),
     /// A successor of the retired producer publishes its events from this time on.
     Replayed(i64),
+    /// The next events and reports of the producer were written before this time, whatever its clock has shown. Later
+    /// times advance no watermark. None: those that follow have no such limit.
+    WrittenBefore(Option<i64>),
 }
 
 /// How old an event may be when it is published.
@@ -163,7 +166,11 @@ impl News {
             }) => fits(text),
             Self::Gap(_) | Self::Stopped | Self::Missing(_) => true,
             Self::Retired(_) | Self::Replayed(_) => source == ANY_SOURCE,
-            Self::Complete | Self::Expects(_) | Self::Waits(_) | Self::Stored(_) => source == 0,
+            Self::Complete
+            | Self::Expects(_)
+            | Self::Waits(_)
+            | Self::Stored(_)
+            | Self::WrittenBefore(_) => source == 0,
             Self::Unread { .. } => producer == STORE,
             Self::Writes(Some(key)) if !fits(key) => false,
             _ => source != ANY_SOURCE,

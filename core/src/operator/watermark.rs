@@ -77,6 +77,8 @@ pub(super) struct State {
     /// If the minimum of all origins is passed on: the last time of it that was.
     merged_told: Option<i64>,
     day: WallClockMonitor,
+    /// No `News::WrittenBefore` applies from this time of storage on.
+    limits_end_at: i64,
     /// The longest wait of any writer, ns.
     pub(super) wait_max: i64,
     /// The longest time from an item to a timer that a function has set for it, ns.
@@ -102,6 +104,7 @@ impl Default for State {
             next_number: PORTS,
             expires_at: NOTHING,
             merged_told: None,
+            limits_end_at: UNKNOWN,
             day: WallClockMonitor::default(),
             wait_max: WAIT_MAX,
             has_shared_keys: false,

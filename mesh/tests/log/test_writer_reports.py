@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import time
 from datetime import UTC, datetime
@@ -31,7 +32,7 @@ RESULTS = mf.route("office/tank/results", int, retention="60d")
 
 async def start_office(mesh: SimulatedMesh, stages: Any) -> mf.Node:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        stages(node.pipe(FLEET)).into(RESULTS)
+        stages(node.pipe(FLEET)).into(RESULTS, name="results")
 
     return await mesh.start(office_app)
 
@@ -298,6 +299,34 @@ async def test_a_large_step_is_a_gap_where_its_events_belong(
     gaps = await stated_gaps(office)
     assert any(gap.since_ns <= measured_ns <= gap.until_ns for gap in gaps) == (fault != "downtime")
     assert not any(gap.since_ns <= earlier.time <= gap.until_ns for gap in gaps)
+
+
+@pytest.mark.parametrize("fault", ["refill", "outage", "outage with a restart"])
+async def test_a_clock_that_was_ahead_makes_no_reading_late_once_its_times_have_passed(
+    simulated_mesh: SimulatedMesh, fault: str
+) -> None:
+    mesh = simulated_mesh
+    office = await start_office(mesh, lambda pipe: pipe.window(width="10s", aggregate=mf.sum_()))
+    edge = await mesh.start("edge")
+    await edge.publish(LITRES, 1, until="broker")
+    with contextlib.nullcontext() if fault == "refill" else mesh.disconnect("edge"):
+        with mesh.set_clock("edge", "+1h"):
+            await edge.publish(LITRES, 8)
+            await mesh.advance(10)
+            if "restart" in fault:
+                mesh.kill(edge)
+        edge = mesh.node("edge") or await mesh.start("edge")
+        for litres in (2, 4):
+            await edge.publish(LITRES, litres)
+            await mesh.advance(10)
+        await mesh.skip("2h")
+    if fault == "refill":
+        mesh.wipe_broker()
+        await mesh.advance(20)
+        await mesh.command("consumer seek results --to first --yes")
+    await mesh.skip("10m")
+    await mesh.advance(20)
+    assert [litres for litres, _ in await finals(office)] == [1, 2, 4, 8]
 
 
 @pytest.mark.parametrize("end", ["stopped", "killed", "may be offline"])

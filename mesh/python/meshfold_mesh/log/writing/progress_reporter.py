@@ -120,6 +120,11 @@ class ProgressReporter:
         self._steps.resume(((self._outbox.stamp >> 16) + 1) * 10**6, self._saved.behind_ns)
         for clock in self._clocks.values():
             clock.last_ns = self._steps.unordered_until_ns
+        self._record_correction(self._outbox.last)
+
+    def _record_correction(self, last_row: int) -> None:
+        if (time_ns := self._steps.take_correction()) is not None:
+            self._outbox.record_correction(last_row, time_ns)
 
     def _save(self) -> None:
         self._saved = SavedWriters([clock.saved for clock in self._clocks.values()], self._steps.behind_ns)
@@ -189,6 +194,8 @@ class ProgressReporter:
                     for since_ns, until_ns in ranges:
                         report.gap(Gap("clock_step", since_ns, until_ns), source)
                     self._writer.add_report(report.encode(), rows=rows)
+            # An open row has events from before the step.
+            self._record_correction(self._outbox.last + bool(self._linger_s))
         if self._steps.behind_ns != self._saved.behind_ns and (has_stamped or self._saved.behind_ns):
             self._save()
 
