@@ -95,6 +95,20 @@ async def test_an_alarm_is_on_time_for_each_kind_of_writer(
     assert alarms == ({} if max_age == "unbounded" else dict.fromkeys((1, 2, 3), max_age is None))
 
 
+async def test_the_reports_of_a_busy_writer_need_no_entries_of_their_own(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    edge, office = await simulated_mesh.start("edge", "office")
+    await edge.share(LITRES).ready()
+    for pause_s in [1.03] * 7 + [0.97] * 7:
+        await simulated_mesh.advance(pause_s)
+        await edge.publish(LITRES, 1, time=time.time_ns(), until="broker")
+    batches = await read(office, ReaderOffset(), LITRES, own=False)
+    reports = {batch.seq for batch in batches if batch.is_progress}
+    assert len(reports) >= 2
+    assert reports <= {batch.seq for batch in batches if batch.count}
+
+
 async def test_a_source_reports_only_while_it_is_connected(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

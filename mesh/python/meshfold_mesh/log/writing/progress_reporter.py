@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable
+from itertools import starmap
 from typing import Final
 
 from meshfold_core.durations import to_seconds
@@ -208,8 +209,7 @@ class ProgressReporter:
         """Return the seconds until a report is due."""
         if self._is_postponed and self._writer.is_idle:
             return 0.0
-        due_s = min((self._due_s(*item) for item in self._clocks.items()), default=math.inf)
-        return due_s - self._now()
+        return min(starmap(self._due_s, self._clocks.items()), default=math.inf) - self._now()
 
     async def run(self) -> None:
         """Write reports, and return when the route has none any more."""
@@ -254,15 +254,15 @@ class ProgressReporter:
                 lags[source] = 0.0
         return lags
 
-    def report_if_due(self) -> bool:
-        """Report if that is due and possible, and return whether it was."""
+    def report_if_due(self, within_s: float = RETRY_S / 100) -> bool:
+        """Report if that is possible and due within so many seconds, and return whether it was."""
         writer = self._writer
-        if self._left_s() > RETRY_S / 100 or self._has_pending():
+        if self._left_s() > within_s or self._has_pending():
             return False
         now_s = self._now()
         lags = self._lags()
         schedules = {self._clocks[source].schedule: now_s - lag_s for source, lag_s in lags.items()}
-        is_due = any(schedule.due_s <= time_s + RETRY_S / 100 for schedule, time_s in schedules.items())
+        is_due = any(schedule.due_s <= time_s + within_s for schedule, time_s in schedules.items())
         if not (is_due or (lags and self._is_postponed and writer.is_idle)):
             return False
         for schedule, time_s in schedules.items():
