@@ -81,8 +81,10 @@ pub(super) struct State {
     limits_end_at: i64,
     /// The longest wait of any writer, ns.
     pub(super) wait_max: i64,
-    /// The longest time from an item to a timer that a function has set for it, ns.
-    pub(super) timer_delay: i64,
+    /// Up to this time, the later stages know which results may be missing within `Clock::horizon` of a gap.
+    extended_until: i64,
+    /// The gaps that end at or before this time are accepted.
+    pub(super) accepted_until: i64,
     /// Whether it has had a key that any origin may write.
     has_shared_keys: bool,
     /// Whether a key has been due in an open gap.
@@ -109,7 +111,8 @@ impl Default for State {
             wait_max: WAIT_MAX,
             has_shared_keys: false,
             has_given_up: false,
-            timer_delay: 0,
+            extended_until: UNKNOWN,
+            accepted_until: UNKNOWN,
             has_unfinished_gaps: false,
         }
     }
