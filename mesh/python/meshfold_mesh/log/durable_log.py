@@ -166,9 +166,9 @@ class DurableLog:
         self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
         self.groups = ProducerGroups(trust.book, voters)
         self.supersessions = KnownSupersessions()
-        #: The last entries that `append` has stored.
         #: the addresses of the routes on which this run uses `Node.append`
         self.appended: set[str] = set()
+        #: The last entries that `append` has stored.
         self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
         self.opener = StoredFrameOpener(
             me=me,
