@@ -58,8 +58,8 @@ pub enum News {
         /// The producer at the start of its chain of stages, for messages.
         root: Tag,
     },
-    /// It writes this key.
-    Writes(FullKey),
+    /// It writes this key, whose results up to this time were final without it.
+    Writes(FullKey, i64),
     /// It has stopped counting.
     Ended,
     /// This other producer will report origins on the same route. Until then it counts as an origin itself.
@@ -131,7 +131,7 @@ impl News {
         matches!(
             self,
             Self::Reached { .. }
-                | Self::Writes(_)
+                | Self::Writes(..)
                 | Self::Clock {
                     max_age: MaxAge::Declared(_),
                     ..
@@ -143,7 +143,7 @@ impl News {
     pub fn set_device(&mut self, device: &str) {
         let confined = |key| crate::engine::with_device(key, device);
         match self {
-            Self::Writes(key)
+            Self::Writes(key, _)
             | Self::Gap(Gap {
                 scope: Scope::Key(key),
                 ..
@@ -172,7 +172,7 @@ impl News {
             | Self::Stored(_)
             | Self::WrittenBefore(_) => source == 0,
             Self::Unread { .. } => producer == STORE,
-            Self::Writes(Some(key)) if !fits(key) => false,
+            Self::Writes(Some(key), _) if !fits(key) => false,
             _ => source != ANY_SOURCE,
         }
     }
@@ -285,6 +285,8 @@ impl Report {
                 (gap.id, gap.until) = (!gap.id, gap.until.min(since.saturating_sub(1)));
                 gap.since <= gap.until
             }
+            // The replay states it again, after the replacements of the results that precede it.
+            News::Writes(_, after) => *after < since,
             other => *other != News::Ended,
         });
         Some(report.encode())

@@ -406,7 +406,7 @@ impl Watermarks {
         self.has_tick = origin.name == passing::TICK || matches!(news, News::Retired(_));
         match news {
             _ if self.clock.watermark && !matches!(news, News::Gap(_)) => {}
-            News::Reached { .. } | News::Writes(_) if self.clock.has_own_time() => {}
+            News::Reached { .. } | News::Writes(..) if self.clock.has_own_time() => {}
             News::Reached {
                 time,
                 is_derived,
@@ -431,10 +431,10 @@ impl Watermarks {
                     self.reach(number, time, false, out);
                 }
             }
-            News::Writes(key) => {
+            News::Writes(key, after) => {
                 let number = self.number_of(port, origin, epoch, out);
                 if self.stage == 0 {
-                    self.pass_writer(&key, number, out);
+                    self.pass_writer(&key, after, number, out);
                 } else {
                     self.add_writer(&key, number, out);
                 }

@@ -16,9 +16,9 @@ _SORTING: Final = (*TIME_WINDOWS, "session", "buckets")
 #: The stages that sort their input by time, and then depend on the order of equal times.
 _SORTED: Final = ("sorted_scan", "sorted_tours")
 #: The stages that depend on the order of their input, and those that also need its times to be ascending.
-_BY_ORDER: Final = ("scan", "count_window", "distinct", "hysteresis", "take")
+BY_ORDER: Final = ("scan", "count_window", "distinct", "hysteresis", "take")
 _BY_TIME: Final = ("expiring_scan", "tours", "debounce", "throttle", "sample", "coalesce_latest")
-KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *_BY_ORDER, *_BY_TIME)
+KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *BY_ORDER, *_BY_TIME)
 #: The stages that can fire early.
 TIMERS: Final = ("session", "buckets", "tours", "sorted_tours", "debounce", "sample", "coalesce_latest")
 #: The stages for which gateway files have a template.
@@ -55,7 +55,7 @@ class Stream:
         return (
             self.can_join
             if kind in ("join", "lookup")
-            else self.has_order or kind not in (*_BY_ORDER, *_SORTED)
+            else self.has_order or kind not in (*BY_ORDER, *_SORTED)
         )
 
     def after(self, stage: Stage) -> Stream:
