@@ -68,7 +68,7 @@ pub(crate) fn set_batch_origins(
         "none" => NONE,
         _ => return Err(PyValueError::new_err("kind is writer, device, key or none")),
     };
-    let (named, mut count) = (names.as_ref().map(Vec::len), 0);
+    let (expected, mut count) = (names.as_ref().map(Vec::len), 0);
     let mut names = names.into_iter().flatten();
     let set_origin = |event: &mut Inner| {
         count += 1;
@@ -88,7 +88,7 @@ pub(crate) fn set_batch_origins(
         origin.published = published_ns;
     };
     let meta = batch::edit_meta(meta, set_origin).map_err(|_| invalid(py))?;
-    if source == ANY_SOURCE || named.is_some_and(|named| named != count) {
+    if source == ANY_SOURCE || expected.is_some_and(|named| named != count) {
         return Err(PyValueError::new_err(
             "the source is reserved, or the names do not match the events",
         ));

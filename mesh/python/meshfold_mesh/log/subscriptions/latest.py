@@ -133,7 +133,7 @@ class LatestReader(DurableReader):
         for count, value in enumerate(values, 1):
             if not count % TURN_VALUES:
                 await asyncio.sleep(0)
-            own = unread and unread.get(split_key(value.key))
+            own = unread.get(split_key(value.key)) if unread else None
             if not own or (value.rank.token, value.rank.hlc) > own:
                 await self._deliver(value.batch(), keep=keep)
                 delivered += 1
