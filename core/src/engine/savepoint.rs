@@ -198,8 +198,7 @@ impl Engine {
         for (id, node) in &mut self.nodes {
             let mut stages = vec![Vec::new(); node.stages.len()];
             for (place, own) in stages.iter_mut().enumerate() {
-                if let Some((operator, gaps)) = node.operator_with_gaps(place) {
-                    gaps.savepoint();
+                if let Some(operator) = node.operator(place) {
                     *own = operator.savepoint()?;
                 }
             }
@@ -264,7 +263,6 @@ impl Engine {
         let Some(savepoint) = self.supervision.as_mut().and_then(|it| it.savepoint.take()) else {
             return Ok(());
         };
-        self.cycled_gaps.clear();
         self.routes.roll_back();
         self.out.gaps.truncate(savepoint.gaps);
         self.tracer.savepoint();
@@ -297,8 +295,7 @@ impl Engine {
         (stages.filter_map(|stage| stage.progress_tracker.as_mut()))
             .for_each(ProgressTracker::forget);
         for (place, own) in saved.stages.iter().enumerate() {
-            if let Some((operator, gaps)) = node.operator_with_gaps(place) {
-                gaps.roll_back();
+            if let Some(operator) = node.operator(place) {
                 operator.roll_back(own)?;
             }
         }

@@ -6,11 +6,10 @@ use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
 use super::literal::Literal;
-use super::{BuildError, Item, Operator, Out, Record, StateGaps, Table, config, load, save};
+use super::{BuildError, Item, Operator, Out, Record, Table, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::key::FullKey;
 use crate::origin::NONE;
-use crate::registry::STATE_PARTIAL;
 
 const UNTIL: usize = 1;
 /// Maximum number of values for `start_with`.
@@ -28,17 +27,7 @@ struct Take {
     count: Option<u64>,
     state: Taken,
     /// With a count: how many values of each key have passed. Otherwise, the keys that have ended.
-    keys: Keyed<Count>,
-    gaps: StateGaps,
-}
-
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Count {
-    passed: u64,
-    /// How many of them were incomplete results, which may not exist without a gap. As many later values might have passed.
-    incomplete: u64,
-    /// Whether values may be missing from the count.
-    is_partial: bool,
+    keys: Keyed<u64>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -52,12 +41,7 @@ pub(super) fn take(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let TakeSettings { count } = config(with)?;
     let state = Taken::default();
     let keys = Keyed::new(keys_default());
-    Ok(Box::new(Take {
-        count,
-        state,
-        keys,
-        gaps: StateGaps::default(),
-    }))
+    Ok(Box::new(Take { count, state, keys }))
 }
 
 impl Take {
@@ -70,25 +54,13 @@ impl Take {
                 .is_some_and(|count| self.state.passed >= all(count))
     }
 
-    fn admits(&mut self, item: &mut Item, out: &mut Out) -> bool {
+    fn admits(&mut self, item: &Item) -> bool {
         let Some(count) = self.count else {
             return self.keys.find_covering(&item.key, Some).is_none();
         };
-        let is_incomplete = item.taints & STATE_PARTIAL != 0;
-        self.gaps.check(item);
-        let own = &mut self.keys.touch(&item.key).state;
-        own.is_partial |= item.taints & STATE_PARTIAL != 0;
-        let admits = own.passed < count;
-        if admits {
-            own.passed += 1;
-            own.incomplete += u64::from(is_incomplete);
-            if own.is_partial {
-                item.mark(STATE_PARTIAL);
-            }
-        } else if own.incomplete > 0 {
-            own.incomplete -= u64::from(!is_incomplete);
-            out.progress(item.missing_result());
-        }
+        let passed = &mut self.keys.touch(&item.key).state;
+        let admits = *passed < count;
+        *passed += u64::from(admits);
         admits
     }
 }
@@ -98,23 +70,19 @@ impl Operator for Take {
         &["in", "until"]
     }
 
-    fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
-        (port == 0 && self.count.is_some()).then_some(&mut self.gaps)
-    }
-
-    fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
+    fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
         if port == UNTIL && item.key.is_none() {
             self.state.over = true;
         } else if port == UNTIL {
             self.keys.touch(&item.key);
-        } else if !self.state.over && self.admits(&mut item, out) {
+        } else if !self.state.over && self.admits(&item) {
             self.state.passed += 1;
             out.emit(item);
         }
     }
 
     fn forget(&mut self, key: &FullKey, _out: &mut Out) {
-        let passed = self.keys.take(key).map_or(0, |entry| entry.state.passed);
+        let passed = self.keys.take(key).map_or(0, |entry| entry.state);
         self.state.passed = self.state.passed.saturating_sub(passed);
     }
 
@@ -130,7 +98,7 @@ impl Operator for Take {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        self.gaps.with_tables(&mut self.keys)
+        vec![&mut self.keys]
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

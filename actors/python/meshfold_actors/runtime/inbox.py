@@ -35,7 +35,6 @@ class _Shape(NamedTuple):
     direct: bool
     stored: bool
     parallel: bool
-    remembers: bool
     function: str
 
 
@@ -60,7 +59,6 @@ def describe_inbox(name: str, member: Member, routes: Mapping[str, Route[Any]], 
         not step.queued,
         step.stored,
         step.concurrent,
-        step.memory.state is not None or bool(step.memory.pools),
         step.__qualname__,
     )
     # Stores compare this digest, so its form must not change.
@@ -80,10 +78,7 @@ def _fields(shape: _Shape, digest: str) -> str:
         "tick": tick if count else None,
         "inputs": digest,
         "outputs": [f"{own} {schema.hex()}" for own, schema in shape.outputs],
-        **{
-            name: getattr(shape, name) or None
-            for name in ("taints", "direct", "stored", "parallel", "remembers")
-        },
+        **{name: getattr(shape, name) or None for name in ("taints", "direct", "stored", "parallel")},
     }
     spec = {
         "label": "actor",
