@@ -279,6 +279,6 @@ async def test_the_work_for_a_summary_is_linear_in_its_size(
         await store(plant, time, ["a"])
         await simulated_mesh.advance(2)
     compare = Mock(return_value=False)
-    monkeypatch.setattr("meshfold_mesh.log.latest_order.Rank.is_older_than", compare)
+    monkeypatch.setattr("meshfold_mesh.log.latest_order.EventRank.is_older_than", compare)
     assert (await lab.latest(NOTES))["a"].time == 1
     assert 0 < compare.call_count <= 300

@@ -1,4 +1,4 @@
-"""`Rank`: the order that decides which stored event is the latest of its key.
+"""`EventRank`: the order that decides which stored event is the latest of its key.
 
 1. A lower fencing token never replaces a higher one.
 2. Among window results, the newest window wins, so the correction of an old window does not replace it.
@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from meshfold_mesh.delivery.batch import Batch
 
-__all__ = ("Rank", "capped_hlc", "fencing_token")
+__all__ = ("EventRank", "capped_hlc", "fencing_token")
 
 
 def capped_hlc(hlc: int, stored_ns: int) -> int:
@@ -30,7 +30,7 @@ def fencing_token(batch: Batch) -> int:
     return batch.token if batch.producer == batch.sender else 0
 
 
-class Rank(NamedTuple):
+class EventRank(NamedTuple):
     """The place of an event in the order."""
 
     token: int
@@ -43,7 +43,7 @@ class Rank(NamedTuple):
     window_ns: int | None
 
     @classmethod
-    def of(cls, batch: Batch, seq: int, window_ns: int | None, token: int) -> Rank:
+    def of(cls, batch: Batch, seq: int, window_ns: int | None, token: int) -> EventRank:
         """Return the rank of an event of a stored batch.
 
         :param token: its `fencing_token` if the voters have confirmed that, and otherwise 0
@@ -61,7 +61,7 @@ class Rank(NamedTuple):
         """Return whether it was published before another event."""
         return self.seq < seq if run == self.run else self.hlc <= hlc
 
-    def replaces(self, known: Rank) -> bool:
+    def replaces(self, known: EventRank) -> bool:
         """Return whether it wins against an event that was stored earlier."""
         if self.token != known.token:
             return self.token > known.token

@@ -1,4 +1,4 @@
-"""`LatestSearch`: finds the stored event of each device and key that has the highest `Rank`."""
+"""`LatestSearch`: finds the stored event of each device and key that has the highest `EventRank`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.log.history.scanner import Scanner
 from meshfold_mesh.log.history.selection import Selection
-from meshfold_mesh.log.latest_order import Rank, capped_hlc
+from meshfold_mesh.log.latest_order import EventRank, capped_hlc
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.summary import HASH_BYTES, key_hash
 from meshfold_mesh.protocol.supersessions import NEVER
@@ -30,7 +30,7 @@ class _Candidate(NamedTuple):
     """An event that may be the latest of its key."""
 
     event: Event[Any]
-    rank: Rank
+    rank: EventRank
 
     def replaces(self, known: _Candidate | None) -> bool:
         return known is None or self.rank.replaces(known.rank)
@@ -147,7 +147,7 @@ class LatestSearch:
                 if (name := names.get(event.full_key)) is None:
                     continue
                 window_ns = None if event.result_id is None else event.time
-                candidate = _Candidate(event, Rank.of(batch, event.seq, window_ns, 0))
+                candidate = _Candidate(event, EventRank.of(batch, event.seq, window_ns, 0))
                 if candidate.replaces(self._latest.get(name)):
                     self._latest[name] = candidate
         if len(self._latest) > KEYS_MAX:

@@ -1,7 +1,7 @@
 """Builds the newest event of every key of a route from its stored batches and snapshots.
 
-The event with the highest `Rank` wins. Once an entry has a fencing token, later entries with a lower token
-are ignored. A snapshot keeps the ranks of its values, so it does not matter when it arrives.
+The event with the highest `EventRank` wins. Once an entry has a fencing token, later entries with a lower
+token are ignored. A snapshot keeps the ranks of its values, so it does not matter when it arrives.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, Sections
-from meshfold_mesh.log.latest_order import Rank, capped_hlc, fencing_token
+from meshfold_mesh.log.latest_order import EventRank, capped_hlc, fencing_token
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_native import newest_in_batch
 
@@ -108,9 +108,9 @@ class LatestValue(NamedTuple):
         return self.event[0]
 
     @property
-    def rank(self) -> Rank:
+    def rank(self) -> EventRank:
         """Its place in the order."""
-        return Rank.of(self.frame.batch, self.event[1], self.event[4], self.frame.token)
+        return EventRank.of(self.frame.batch, self.event[1], self.event[4], self.frame.token)
 
     @property
     def is_provisional(self) -> bool:
