@@ -202,7 +202,8 @@ class LatestTable:
         if is_newest and set(map(itemgetter(4), events)) == {None}:
             # The usual case needs no loop in Python.
             self._keys.update(zip(map(itemgetter(0), events), zip(repeat(frame), events), strict=True))
-            self._hlc, self._task_token = frame.batch.hlc, task_token
+            self._hlc = frame.batch.hlc
+            self._task_token = task_token
             return None
         return self._compare([LatestValue(frame, event) for event in events])
 
