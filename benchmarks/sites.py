@@ -1,7 +1,7 @@
 """Links between sites: a backlog on a slow line, and the bytes of a trickle and of silence.
 
-Four edges run at once, each behind a line of its own, in a new network namespace. All options of the links
-are the defaults, apart from one priority. It takes about five minutes, and mostly waits.
+Five edges run at once, each behind a line of its own, in a new network namespace. All options of the links
+are the defaults, apart from one priority. It takes about ten minutes, and mostly waits.
 """
 
 from __future__ import annotations
@@ -159,8 +159,10 @@ async def _idle(edge: Edge, seconds: float, *, reports_progress: bool) -> list[R
     if reports_progress:
         # From now on, the writer reports its clock.
         await edge.sensor.publish(LEVELS, 0.0, until="replicated", timeout=WAIT_S)
-    await asyncio.sleep(seconds)
+    await asyncio.sleep(1.5 * seconds)
     before = edge.line.counts()
+    # Six minutes have a whole number of pings, and of reports at their longest interval.
+    seconds *= 3
     await asyncio.sleep(seconds)
     payload_mb, ip_mb = (count * DAY_S / seconds / 1e6 for count in edge.line.since(before))
     return [
@@ -182,7 +184,7 @@ async def _measure(folder: Path, *, quick: bool) -> list[Result]:
                 f'[links.centre]\nrelay = "{line.url}"\nsends = ["sensor/>"]\npriority = ["{ALARMS.text}"]\n'
             )
             edges.append(Edge(name, await stack.enter_async_context(_site(folder, name, rules)), line))
-        async with asyncio.timeout(2 * WAIT_S):
+        async with asyncio.timeout(3 * WAIT_S):
             results = await asyncio.gather(
                 _backlog(edges[0], centre, quick=quick),
                 _trickle(edges[1], LEVELS, 400, seconds),

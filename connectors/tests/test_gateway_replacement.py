@@ -275,8 +275,54 @@ async def test_a_time_alone_drops_no_reading(simulated_mesh: SimulatedMesh, tmp_
     assert [(gap.since_ns, gap.until_ns) for gap in gaps] == [(doubtful_ns, doubtful_ns)]
 
 
-async def test_a_replacement_recognizes_the_rows_of_copied_files(
+async def test_the_windows_of_a_renamed_key_are_tainted(
     simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    store = Store(simulated_mesh, tmp_path)
+    await store.start()
+    await store.measure(range(16), "east")
+    await simulated_mesh.replace("store", GatewayApp(store.file))
+    await store.measure(range(21), "north")
+    assert [is_partial for *_, is_partial in await store.rows("north")] == [True, True, True, False]
+
+
+@pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
+@pytest.mark.parametrize("restores", [True, False], ids=["restored", "killed"])
+async def test_what_a_restored_gateway_sends_without_voters_is_a_gap(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool, restores: bool
+) -> None:
+    mesh = simulated_mesh
+    store = Store(mesh, tmp_path, local=local)
+    route: mf.Route[Any] = ROWS if local else RAW
+    counts = mf.route("office/cold/counts", int)
+    await store.start()
+    graph = store.office.graph
+    graph.pipe(route).window(width="1m", aggregate=mf.count()).into(counts)
+    results = graph.stream(counts)
+    store.office.read(route, since="first")
+    store.first_s -= store.first_s % 60
+    await store.measure(range(7), "east")
+    await store.take_image()
+    await store.measure(range(7, 23), "east")
+    with mesh.disconnect("hub"):
+        mesh.kill("store")
+        if restores:
+            store.restore()
+        await mesh.start("store")
+        await mesh.advance(10)
+        await store.measure(range(23, 71), "east")
+        await mesh.advance(5)
+    result = await anext(event async for event in results if not event.provisional)
+    assert ("STATE_PARTIAL" in result.taints) == restores
+    assert restores or result.value == (12 if local else 60)
+    await mesh.advance(15)
+    await store.measure(range(71, 76), "east")
+    assert ("repeat" in [gap.reason for gap in (await store.office.history(route)).gaps]) == restores
+
+
+@pytest.mark.parametrize("name", ["a.log", "a2.log"])
+async def test_the_rows_of_copied_files_are_recognized_or_are_a_gap(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, name: str
 ) -> None:
     mesh = simulated_mesh
     logs = tmp_path / "logs"
@@ -290,11 +336,14 @@ async def test_a_replacement_recognizes_the_rows_of_copied_files(
     await mesh.advance(3)
     mesh.kill("store")
     (logs / "a.log").unlink()
-    (logs / "a.log").write_text("1\n1\n2\n2\n")
+    (logs / name).write_text("1\n1\n2\n2\n")
     (logs / "b.log").write_text("1\n")
     await mesh.replace("store")
     await mesh.advance(5)
-    assert sorted((await office.history(RAW)).values) == [1, 1, 1, 2, 2]
+    history = await office.history(RAW)
+    is_renamed = name != "a.log"
+    assert sorted(history.values) == sorted([1, 1, 1, 2, 2] + [1, 1, 2] * is_renamed)
+    assert ("repeat" in [gap.reason for gap in history.gaps]) == is_renamed
 
 
 async def test_commands_reach_the_new_node_at_once(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:

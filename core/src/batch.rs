@@ -15,6 +15,7 @@ use crate::payload::Payload;
 use crate::rows::Events;
 use crate::taint;
 use crate::trace::{TraceContext, valid_state};
+use std::ops::Range;
 use std::sync::Arc;
 
 pub mod scan;
@@ -99,6 +100,32 @@ pub fn encode_meta(parts: &[impl Events], level: FormatLevel) -> Vec<u8> {
     meta
 }
 
+/// Return a metadata section with each event changed. It holds only one event at a time, whose tags are zero.
+pub fn edit_meta(meta: &[u8], mut edit: impl FnMut(&mut Event)) -> Result<Vec<u8>, BatchError> {
+    let mut m = Reader::new(meta)?;
+    let numbers = m.numbers()?;
+    let mut out = Vec::with_capacity(2 * meta.len());
+    out.extend_from_slice(&meta[..meta.len() - m.rest.len()]);
+    let (mut read, mut written) = (Times::default(), Times::default());
+    let mut extra = None;
+    for seq in numbers {
+        let mut event = Event {
+            seq,
+            extra,
+            ..Event::default()
+        };
+        *event.extra_mut() = Extra::default();
+        decode_event(&mut m, &mut event, read)?;
+        read = Times::of(&event);
+        edit(&mut event);
+        encode_event(&mut out, &event, written);
+        written = Times::of(&event);
+        extra = event.extra;
+    }
+    m.end()?;
+    Ok(out)
+}
+
 /// Return the size of the payload section.
 pub fn payload_bytes(parts: &[impl Events]) -> usize {
     let mut size = 1 + width(count(parts));
@@ -157,43 +184,61 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
         put(out, zigzag(e.ingest.wrapping_sub(previous.ingest)));
         return;
     }
-    let trace = e.trace.filter(|trace| *trace != e.usual_trace());
-    let origin = (!e.origin.is_default()).then(|| e.origin.in_batch());
+    let extra: &Extra = e;
+    let trace = extra.trace.filter(|trace| *trace != e.usual_trace());
+    let origin = (!extra.origin.is_default()).then(|| extra.origin.in_batch());
     let origin = origin.filter(|origin| !origin.is_default());
-    let mut has = 0;
-    for (bit, there) in [
-        (HAS_LOGICAL, e.logical != 0),
-        (HAS_EPOCH, e.epoch != 0),
-        (HAS_QOS, e.qos != 0),
-        (HAS_CAUSALITY, e.causality.is_some()),
-        (HAS_CLOCK, e.clock.is_some()),
-        (HAS_KEY, e.key.is_some()),
-        (HAS_CORRELATION, e.correlation.is_some()),
-        (HAS_OPERATOR, e.operator.is_some()),
-        (HAS_REF, e.payload_ref.is_some()),
-        (HAS_GUARDS, !e.guards.is_empty()),
-        (HAS_LABELS, !e.labels.is_empty()),
-        (HAS_PARENTS, !e.parents.is_empty()),
-        (HAS_TAINTS, e.taints != 0),
-        (HAS_TRACE, trace.is_some()),
-        (SAMPLED, e.sampled),
-        (HAS_ORIGIN, origin.is_some()),
-        (HAS_RESULT, e.result != 0),
-        (PROVISIONAL, e.result != 0 && e.is_provisional),
-        (HAS_TRACE_STATE, e.trace_state().is_some()),
-    ] {
-        has |= if there { bit } else { 0 };
-    }
+    let bit = |bit: u64, is_present: bool| if is_present { bit } else { 0 };
+    let has = bit(HAS_LOGICAL, extra.logical != 0)
+        | bit(HAS_EPOCH, extra.epoch != 0)
+        | bit(HAS_QOS, extra.qos != 0)
+        | bit(HAS_CAUSALITY, extra.causality.is_some())
+        | bit(HAS_CLOCK, extra.clock.is_some())
+        | bit(HAS_KEY, extra.key.is_some())
+        | bit(HAS_CORRELATION, extra.correlation.is_some())
+        | bit(HAS_OPERATOR, extra.operator.is_some())
+        | bit(HAS_REF, extra.payload_ref.is_some())
+        | bit(HAS_GUARDS, !extra.guards.is_empty())
+        | bit(HAS_LABELS, !extra.labels.is_empty())
+        | bit(HAS_PARENTS, !extra.parents.is_empty())
+        | bit(HAS_TAINTS, e.taints != 0)
+        | bit(HAS_TRACE, trace.is_some())
+        | bit(SAMPLED, e.sampled)
+        | bit(HAS_ORIGIN, origin.is_some())
+        | bit(HAS_RESULT, extra.result != 0)
+        | bit(PROVISIONAL, extra.result != 0 && extra.is_provisional)
+        | bit(HAS_TRACE_STATE, e.trace_state().is_some());
     put(out, has);
     put(out, zigzag(e.time.wrapping_sub(previous.device)));
     put(out, zigzag(e.ingest.wrapping_sub(previous.ingest)));
-    for (bit, value) in [
-        (HAS_LOGICAL, e.logical),
-        (HAS_EPOCH, e.epoch),
-        (HAS_QOS, u64::from(e.qos)),
-    ] {
-        if has & bit != 0 {
-            put(out, value);
+    match (has & HAS_EXTRA, &extra.key) {
+        (0, _) => {}
+        (HAS_KEY, Some(key)) => put_text(out, key),
+        _ => encode_extra(out, extra, has),
+    }
+    if e.taints != 0 {
+        put(out, e.taints);
+    }
+    if let Some(trace) = &trace {
+        out.extend_from_slice(trace);
+    }
+    if let Some(origin) = &origin {
+        encode_origin(out, origin, previous.published);
+    }
+    if extra.result != 0 {
+        out.extend_from_slice(&extra.result.to_be_bytes());
+    }
+    if let Some(state) = e.trace_state() {
+        put_text(out, state);
+    }
+}
+
+fn encode_extra(out: &mut Vec<u8>, e: &Extra, has: u64) {
+    if has & (HAS_LOGICAL | HAS_EPOCH | HAS_QOS) != 0 {
+        for value in [e.logical, e.epoch, u64::from(e.qos)] {
+            if value != 0 {
+                put(out, value);
+            }
         }
     }
     if let Some(id) = &e.causality {
@@ -234,21 +279,6 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
                 put(out, range.step);
             }
         }
-    }
-    if e.taints != 0 {
-        put(out, e.taints);
-    }
-    if let Some(trace) = &trace {
-        out.extend_from_slice(trace);
-    }
-    if let Some(origin) = &origin {
-        encode_origin(out, origin, previous.published);
-    }
-    if e.result != 0 {
-        out.extend_from_slice(&e.result.to_be_bytes());
-    }
-    if let Some(state) = e.trace_state() {
-        put_text(out, state);
     }
 }
 
@@ -580,6 +610,15 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Read the sequence numbers at the start of a metadata section.
+    fn numbers(&mut self) -> Result<Range<u64>, BatchError> {
+        let (count, first) = (self.nonzero()?, self.nonzero()?);
+        match first.checked_add(count) {
+            Some(end) if count <= BATCH_EVENTS_MAX as u64 => Ok(first..end),
+            _ => Err(BatchError("number of events")),
+        }
+    }
+
     fn take(&mut self, size: usize) -> Result<&'a [u8], BatchError> {
         if size > self.rest.len() {
             return Err(BatchError("length past the end"));
@@ -596,20 +635,24 @@ impl<'a> Reader<'a> {
     }
 
     fn uint(&mut self) -> Result<u64, BatchError> {
-        let mut value = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.take(1)?[0];
-            let part = u64::from(byte & 127);
+        if let [byte @ 0..128, rest @ ..] = self.rest {
+            self.rest = rest;
+            return Ok(u64::from(*byte));
+        }
+        let (mut value, mut shift) = (0u64, 0);
+        while let [byte, rest @ ..] = self.rest {
+            self.rest = rest;
             // Accept only the shortest form: no zero byte at the end, and no more than 64 bits.
-            if (shift > 0 && byte == 0) || (shift == 63 && byte > 1) {
+            if *byte == 0 || (shift == 63 && *byte > 1) {
                 return Err(BatchError("integer not in its shortest form"));
             }
-            value |= part << shift;
-            if byte < 128 {
+            value |= u64::from(*byte & 127) << shift;
+            if *byte < 128 {
                 return Ok(value);
             }
+            shift += 7;
         }
-        Err(BatchError("integer too long"))
+        Err(BatchError("length past the end"))
     }
 
     fn nonzero(&mut self) -> Result<u64, BatchError> {

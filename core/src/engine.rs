@@ -330,6 +330,10 @@ pub struct Engine {
     leads_topology: u64,
     /// Whether a stage on event time has been installed.
     has_watermarks: bool,
+    /// Whether a stage has been installed that needs only the gaps of durable inputs.
+    needs_gaps: bool,
+    /// The gaps that have passed the boundary of a cycle since the last input.
+    cycled_gaps: event_time::CycledGaps,
     /// Routes whose rank increased, but whose readers still have the old rank.
     raised: Vec<usize>,
     /// Credit spent by events in the input queue.
@@ -388,6 +392,8 @@ impl Engine {
             topology: 0,
             leads_topology: 0,
             has_watermarks: false,
+            needs_gaps: false,
+            cycled_gaps: event_time::CycledGaps::new(),
             raised: Vec::new(),
             reserved: HashMap::new(),
             turn_reserved: None,

@@ -25,10 +25,8 @@ pub const TIMES: (i64, i64) = (i64::MIN + 1, i64::MAX - 2);
 pub enum Cause {
     /// They precede the start of the consumer.
     BeforeStart,
-    /// They are incomplete results, which a stage may have dropped because of their values. Another gap is the cause.
+    /// They are results that a stage may have omitted because of an incomplete value or state. Another gap is the cause.
     Tainted,
-    /// They had expired when the state was rebuilt.
-    Expired,
     /// They came after their watermark.
     Late,
     /// A stage has failed for them.

@@ -11,6 +11,8 @@ use std::collections::HashSet;
 pub const DEPTH_MAX: usize = 128;
 /// An object with more keys than this needs a set to detect duplicates.
 const FEW_KEYS: usize = 16;
+/// A number of up to this length is within 64 bits, unless it has an exponent.
+const SHORT_NUMBER_BYTES: usize = 18;
 
 /// What is wrong, and where.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -250,7 +252,11 @@ impl<'a> Scan<'a> {
             self.at += 1;
             self.digits()?;
         }
-        if matches!(self.peek(), Some(b'e' | b'E')) {
+        let has_exponent = matches!(self.peek(), Some(b'e' | b'E'));
+        if !has_exponent && self.at - begin <= SHORT_NUMBER_BYTES {
+            return Ok(());
+        }
+        if has_exponent {
             integer = false;
             self.at += 1;
             if matches!(self.peek(), Some(b'+' | b'-')) {

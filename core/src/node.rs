@@ -8,9 +8,10 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::event::EventId;
-use crate::gap::{Cause, Gap};
 use crate::operator::Position;
 use crate::operator::flow::{Flow, Keying, Updates, may_drop, selects};
+use crate::operator::gap_effect::GapEffect;
+use crate::operator::input_gaps::InputGaps;
 use crate::operator::progress_tracker::ProgressTracker;
 use crate::operator::watermark::Beat;
 use crate::operator::{self, BuildError, Lead, Operator, Out, Record, expiry};
@@ -124,6 +125,7 @@ pub(crate) struct Stage {
     keying: Vec<Keying>,
     /// The port whose gaps taint its state.
     gap_port: Option<usize>,
+    pub(crate) gaps: InputGaps,
     selects: bool,
     /// Whether it or a later stage has to know of the items for which it fails.
     pub(crate) wants_gaps: bool,
@@ -170,7 +172,7 @@ pub struct Node {
     pub sides: Vec<(usize, usize, usize)>,
     /// Whether results start a turn of their own.
     pub boundary: bool,
-    /// Whether it is the boundary of a cycle, in which progress would never stop.
+    /// Whether it is the boundary of a cycle, in which progress would never stop. Only gaps pass it, each once.
     pub(crate) blocks_progress: bool,
     /// How often the readers of its results want to hear of progress.
     sink_beat: Option<Beat>,
@@ -328,8 +330,10 @@ impl Node {
 
     /// Tell each stage what the later ones need. `beat_of` returns that for the readers of a route.
     pub(crate) fn connect(&mut self, beat_of: impl Fn(usize) -> Option<Beat>) {
+        let blocks = self.blocks_progress;
+        let beat_of = |route| beat_of(route).map(|beat| if blocks { Beat::NEVER } else { beat });
         let (mut beat, mut takes_provisional) = match self.sink {
-            Sink::Route(route) => (beat_of(route).filter(|_| !self.blocks_progress), true),
+            Sink::Route(route) => (beat_of(route), true),
             Sink::Host => (None, false),
         };
         self.sink_beat = beat;
@@ -339,7 +343,7 @@ impl Node {
             number += u8::from(stage.flow == Flow::Take);
             if stage.has_side_results() {
                 let sides = self.sides.iter().filter_map(|side| beat_of(side.2));
-                beat = sides.reduce(Beat::with).filter(|_| !self.blocks_progress);
+                beat = sides.reduce(Beat::with);
             }
             if let Run::Native(operator) = &mut stage.run {
                 operator.lead(Lead {
@@ -383,6 +387,18 @@ impl Node {
         self.stages.iter().filter(foreign).count()
     }
 
+    /// Return the operator of a stage, and the gaps of its inputs.
+    pub(crate) fn operator_with_gaps(
+        &mut self,
+        stage: usize,
+    ) -> Option<(&mut dyn Operator, &mut InputGaps)> {
+        let stage = self.stages.get_mut(stage)?;
+        match &mut stage.run {
+            Run::Native(operator) => Some((operator.as_mut(), &mut stage.gaps)),
+            Run::Foreign(_) => None,
+        }
+    }
+
     pub(crate) fn operator(&mut self, stage: usize) -> Option<&mut Box<dyn Operator>> {
         match &mut self.stages.get_mut(stage)?.run {
             Run::Native(operator) => Some(operator),
@@ -410,6 +426,13 @@ impl Stage {
                 stage.kind
             )));
         };
+        let effects = (0..ports).map(|port| GapEffect::of(&stage.kind, &stage.with, port));
+        let Some(effects) = effects.collect() else {
+            return Err(BuildError(format!(
+                "{} does not declare what a gap does to its state",
+                stage.kind
+            )));
+        };
         let gap_port = match &mut run {
             Run::Native(operator) => (0..ports).find(|port| operator.state_gaps(*port).is_some()),
             Run::Foreign(_) => None,
@@ -419,6 +442,7 @@ impl Stage {
                 .map(|port| Keying::of(&stage.kind, &stage.with, port))
                 .collect(),
             gap_port,
+            gaps: InputGaps::new(effects, stage.kind == "inbox"),
             wants_gaps: false,
             selects: selects(&stage.kind, &stage.with),
             kind: stage.kind.clone(),
@@ -451,7 +475,7 @@ impl Stage {
             Flow::Combine | Flow::Fork => self.later,
             _ => self.later.map(|_| Beat::NEVER),
         };
-        let gaps = (self.gap_port == Some(port)).then_some(Beat::NEVER);
+        let gaps = (self.gap_port == Some(port) || self.gaps.takes(port)).then_some(Beat::NEVER);
         own.into_iter().chain(passed).chain(gaps).reduce(Beat::with)
     }
 
@@ -459,6 +483,9 @@ impl Stage {
     pub(crate) fn hop(&mut self, port: usize, progress: &mut Progress, out: &Out) -> Hop {
         if self.beat_at(port).is_none() {
             return Hop::Stop;
+        }
+        if let (News::Gap(gap), true) = (&mut progress.news, out.is_durable()) {
+            self.gaps.set(port, progress.origin.writer(), gap);
         }
         self.flow.adjust(&mut progress.news, out);
         if let News::Gap(gap) = &mut progress.news {
@@ -506,16 +533,17 @@ impl Stage {
             && self.selects
             && self.wants_gaps
             && !item.is_provisional;
-        is_needed.then(|| Progress {
-            origin: item.origin.id,
-            epoch: 0,
-            news: News::Gap(Gap::at(Cause::Tainted, &item.key, item.time)),
-        })
+        is_needed.then(|| item.missing_result())
     }
 
-    /// Whether it is an actor, whose results leave by its side outputs.
-    fn has_side_results(&self) -> bool {
-        matches!(self.kind.as_str(), "inbox" | "template")
+    /// Whether it is an actor or a connection, whose results leave by its side outputs.
+    pub(crate) fn has_side_results(&self) -> bool {
+        matches!(self.kind.as_str(), "connection" | "inbox" | "template")
+    }
+
+    /// Whether it needs the gaps of durable inputs.
+    pub(crate) fn needs_gaps(&self) -> bool {
+        (0..self.ports()).any(|port| self.gaps.takes(port))
     }
 
     /// Whether it needs any progress of origins.

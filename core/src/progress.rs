@@ -58,8 +58,8 @@ pub enum News {
         /// The producer at the start of its chain of stages, for messages.
         root: Tag,
     },
-    /// It writes this key.
-    Writes(FullKey),
+    /// It writes this key, whose results up to this time were final without it.
+    Writes(FullKey, i64),
     /// It has stopped counting.
     Ended,
     /// This other producer will report origins on the same route. Until then it counts as an origin itself.
@@ -98,6 +98,9 @@ pub enum News {
     Retired(i64),
     /// A successor of the retired producer publishes its events from this time on.
     Replayed(i64),
+    /// The next events and reports of the producer were written before this time, whatever its clock has shown. Later
+    /// times advance no watermark. None: those that follow have no such limit.
+    WrittenBefore(Option<i64>),
 }
 
 /// How old an event may be when it is published.
@@ -128,7 +131,7 @@ impl News {
         matches!(
             self,
             Self::Reached { .. }
-                | Self::Writes(_)
+                | Self::Writes(..)
                 | Self::Clock {
                     max_age: MaxAge::Declared(_),
                     ..
@@ -140,7 +143,7 @@ impl News {
     pub fn set_device(&mut self, device: &str) {
         let confined = |key| crate::engine::with_device(key, device);
         match self {
-            Self::Writes(key)
+            Self::Writes(key, _)
             | Self::Gap(Gap {
                 scope: Scope::Key(key),
                 ..
@@ -163,9 +166,13 @@ impl News {
             }) => fits(text),
             Self::Gap(_) | Self::Stopped | Self::Missing(_) => true,
             Self::Retired(_) | Self::Replayed(_) => source == ANY_SOURCE,
-            Self::Complete | Self::Expects(_) | Self::Waits(_) | Self::Stored(_) => source == 0,
+            Self::Complete
+            | Self::Expects(_)
+            | Self::Waits(_)
+            | Self::Stored(_)
+            | Self::WrittenBefore(_) => source == 0,
             Self::Unread { .. } => producer == STORE,
-            Self::Writes(Some(key)) if !fits(key) => false,
+            Self::Writes(Some(key), _) if !fits(key) => false,
             _ => source != ANY_SOURCE,
         }
     }
@@ -278,6 +285,8 @@ impl Report {
                 (gap.id, gap.until) = (!gap.id, gap.until.min(since.saturating_sub(1)));
                 gap.since <= gap.until
             }
+            // The replay states it again, after the replacements of the results that precede it.
+            News::Writes(_, after) => *after < since,
             other => *other != News::Ended,
         });
         Some(report.encode())

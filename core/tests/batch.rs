@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meshfold_core::batch::{Columns, columns, decode, encode, scan};
+use meshfold_core::batch::{Columns, columns, decode, edit_meta, encode, scan};
 use meshfold_core::event::{Event, EventId, Extra, ParentRange};
 use meshfold_core::format_level::FormatLevel;
 use meshfold_core::origin::{BY_DEVICE, BY_KEY, FLAGS, Origin, OriginId};
@@ -104,6 +104,21 @@ proptest! {
         let back = decode(&meta, Some(&payload), ROUTE, PRODUCER, LIFE).expect("own encoding");
         let plain: Vec<Event> = events.iter().map(|event| (**event).clone()).collect();
         prop_assert_eq!(back, plain);
+    }
+
+    #[test]
+    fn editing_a_section_equals_encoding_the_edited_events(mut events in batch(), origin in origin()) {
+        let edit = |event: &mut Event| {
+            event.extra_mut().guards.push("checked".into());
+            if event.seq.is_multiple_of(2) {
+                event.time /= 2;
+                event.extra_mut().origin.clone_from(&origin);
+            }
+        };
+        let (meta, _) = encode(&events, FormatLevel::UNRESTRICTED);
+        events.iter_mut().map(Arc::make_mut).for_each(edit);
+        prop_assert_eq!(edit_meta(&meta, edit), Ok(encode(&events, FormatLevel::UNRESTRICTED).0));
+        prop_assert!(edit_meta(&meta[..meta.len() - 1], edit).is_err());
     }
 
     #[test]

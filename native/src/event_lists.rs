@@ -326,16 +326,11 @@ pub(crate) fn with_payload(event: &Event, r: Py<RouteBase>, payload: &[u8]) -> E
 /// Add a guard to each event in the metadata section of a batch, unless the event has 64 already.
 #[pyfunction]
 pub(crate) fn guard_batch(py: Python<'_>, meta: &[u8], guard: &str) -> PyResult<Vec<u8>> {
-    let none = Tag::default();
-    let events = batch::decode(meta, None, none, none, none).map_err(|_| invalid(py))?;
     let guard: Arc<str> = guard.into();
-    let guarded = |mut event: Inner| {
+    let add_guard = |event: &mut Inner| {
         if event.guards.len() < GUARDS_MAX {
-            let extra = Arc::make_mut(event.extra.get_or_insert_default());
-            extra.guards.push(guard.clone());
+            event.extra_mut().guards.push(guard.clone());
         }
-        Arc::new(event)
     };
-    let events: Vec<_> = events.into_iter().map(guarded).collect();
-    Ok(batch::encode_meta(&events, batch::level_of(meta)))
+    batch::edit_meta(meta, add_guard).map_err(|_| invalid(py))
 }

@@ -6,7 +6,6 @@
 )]
 
 use std::num::NonZeroU16;
-use std::sync::Arc;
 
 use meshfold_core::batch;
 use meshfold_core::engine::Engine;
@@ -69,19 +68,10 @@ pub(crate) fn set_batch_origins(
         "none" => NONE,
         _ => return Err(PyValueError::new_err("kind is writer, device, key or none")),
     };
-    let none = Tag::default();
-    let events = batch::decode(meta, None, none, none, none).map_err(|_| invalid(py))?;
-    if source == ANY_SOURCE
-        || names
-            .as_ref()
-            .is_some_and(|names| names.len() != events.len())
-    {
-        return Err(PyValueError::new_err(
-            "the source is reserved, or the names do not match the events",
-        ));
-    }
+    let (expected, mut count) = (names.as_ref().map(Vec::len), 0);
     let mut names = names.into_iter().flatten();
-    let flagged = |mut event: Inner| {
+    let set_origin = |event: &mut Inner| {
+        count += 1;
         let has_device = meshfold_core::key::device(event.key.as_deref()).is_some();
         let origin = &mut event.extra_mut().origin;
         // The result of an operator has the origin of its input.
@@ -96,12 +86,14 @@ pub(crate) fn set_batch_origins(
         };
         origin.flags |= if bounded { BOUNDED } else { 0 };
         origin.published = published_ns;
-        Arc::new(event)
     };
-    Ok(batch::encode_meta(
-        &events.into_iter().map(flagged).collect::<Vec<_>>(),
-        batch::level_of(meta),
-    ))
+    let meta = batch::edit_meta(meta, set_origin).map_err(|_| invalid(py))?;
+    if source == ANY_SOURCE || expected.is_some_and(|named| named != count) {
+        return Err(PyValueError::new_err(
+            "the source is reserved, or the names do not match the events",
+        ));
+    }
+    Ok(meta)
 }
 
 /// Return whether the graph has published events with times of their own on a route since the last call.

@@ -103,15 +103,10 @@ pub(crate) fn taint_batch(
     until_ns: i64,
 ) -> PyResult<Vec<u8>> {
     let bits = taint_bits(taints.py(), taints)?;
-    let tainted = |mut event: Event| {
+    let add_taints = |event: &mut Event| {
         if event.time <= until_ns {
             event.taints = taint::join(event.taints, bits);
         }
-        Arc::new(event)
     };
-    let events = decode(taints.py(), meta, None)?.into_iter();
-    Ok(batch::encode_meta(
-        &events.map(tainted).collect::<Vec<_>>(),
-        batch::level_of(meta),
-    ))
+    batch::edit_meta(meta, add_taints).map_err(|_| invalid(taints.py()))
 }

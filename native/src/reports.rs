@@ -186,6 +186,10 @@ impl Report {
         add(this, source.unwrap_or(ANY_SOURCE), News::Gap(gap.0.clone()))
     }
 
+    fn written_before(this: Chained<'_>, time_ns: Option<i64>) -> Chained<'_> {
+        add(this, 0, News::WrittenBefore(time_ns))
+    }
+
     fn missing(this: Chained<'_>, is_missing: bool) -> Chained<'_> {
         add(this, ANY_SOURCE, News::Missing(is_missing))
     }

@@ -3,10 +3,10 @@
 //! Fields that are skipped are not validated, so a scan accepts some batches that `decode` rejects.
 
 use super::{
-    BATCH_EVENTS_MAX, BatchError, HAS_ALL, HAS_CAUSALITY, HAS_CLOCK, HAS_CORRELATION, HAS_EPOCH,
-    HAS_GUARDS, HAS_KEY, HAS_LABELS, HAS_LOGICAL, HAS_OPERATOR, HAS_ORIGIN, HAS_PARENTS, HAS_QOS,
-    HAS_REF, HAS_RESULT, HAS_TAINTS, HAS_TRACE, HAS_TRACE_STATE, Reader, SAMPLED, Times,
-    decode_event, payloads, unzigzag,
+    BatchError, HAS_ALL, HAS_CAUSALITY, HAS_CLOCK, HAS_CORRELATION, HAS_EPOCH, HAS_GUARDS, HAS_KEY,
+    HAS_LABELS, HAS_LOGICAL, HAS_OPERATOR, HAS_ORIGIN, HAS_PARENTS, HAS_QOS, HAS_REF, HAS_RESULT,
+    HAS_TAINTS, HAS_TRACE, HAS_TRACE_STATE, Reader, SAMPLED, Times, decode_event, payloads,
+    unzigzag,
 };
 use crate::event::{Event, Tag};
 use crate::payload::Payload;
@@ -32,12 +32,8 @@ pub struct Row<'a> {
 /// Call `visit` for each event of a metadata section. There is at least one.
 pub fn each<'a>(meta: &'a [u8], mut visit: impl FnMut(Row<'a>)) -> Result<(), BatchError> {
     let mut m = Reader::new(meta)?;
-    let (count, first) = (m.nonzero()?, m.nonzero()?);
-    if count > BATCH_EVENTS_MAX as u64 || first.checked_add(count).is_none() {
-        return Err(BatchError("number of events"));
-    }
     let mut times = Times::default();
-    for (index, seq) in (first..first + count).enumerate() {
+    for (index, seq) in m.numbers()?.enumerate() {
         let (record, previous) = (m.rest, times);
         let has = m.uint()?;
         times.device = times.device.wrapping_add(unzigzag(m.uint()?));

@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::operator::inbox::{Cause, Emit, Inbox, Verdict};
 use crate::operator::inputs::Inputs;
 use crate::operator::{Fate, Move, Operator};
-use crate::registry::DropReason;
+use crate::registry::{DropReason, STATE_PARTIAL};
 
 /// In a supervised graph, results wait for a step. This many may be sent ahead on one output.
 const SUPERVISED_CREDIT: usize = 1024;
@@ -164,6 +164,9 @@ impl Engine {
                 full |= 1 << output;
             } else if let Some(mut result) = self.inbox(id).and_then(|inbox| inbox.take(output)) {
                 result.item.ingest = self.clock;
+                if self.has_partial_state(id) {
+                    result.item.mark(STATE_PARTIAL);
+                }
                 if let Some(supervision) = &mut self.supervision {
                     supervision.sends(Some((id, output)));
                     self.origin = Some((route, self.next_id(route)));
@@ -243,10 +246,27 @@ impl Engine {
         }
     }
 
+    /// Note that a tick has used the state of its actor, which may be a pool that it has created.
+    pub fn note_actor_state(&mut self, id: u32) {
+        if let Some(inbox) = self.inbox(id) {
+            inbox.remembers = true;
+        }
+    }
+
+    /// Whether an actor has a state that lacks events.
+    #[inline]
+    fn has_partial_state(&mut self, id: u32) -> bool {
+        self.out.is_durable()
+            && self.nodes.get_mut(&id).is_some_and(|node| {
+                node.inbox().is_some_and(|inbox| inbox.remembers) && !node.stages[0].gaps.is_empty()
+            })
+    }
+
     /// Publish a result of a tick in the current turn.
     fn land_emit(&mut self, id: u32, route: usize, inputs: &Inputs, result: Emit, last: bool) {
         let own = self.next_id(route);
-        let plain = result.key.is_none() && result.further.is_none();
+        let is_partial = self.has_partial_state(id);
+        let plain = !is_partial && result.key.is_none() && result.further.is_none();
         match inputs {
             Inputs::One(_, input) if plain && related(&input.id, &own) => {
                 if let Some(node) = self.count_result(id, route, input.taints) {
@@ -257,6 +277,9 @@ impl Engine {
             }
             _ => {
                 let mut item = inputs.origin();
+                if is_partial {
+                    item.mark(STATE_PARTIAL);
+                }
                 let payload = result.apply(&mut item);
                 self.land_result(id, route, item, payload, Timing { now: true, last });
             }

@@ -1,7 +1,7 @@
 //! How the progress of origins moves through the graph, and what the caller can tell the stages on event time besides
 //! events. The caller does so between turns, and then calls `step` until it returns `Idle`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::turn::{Arriving, Load, Work};
 use super::{Engine, Kind};
@@ -14,6 +14,11 @@ use crate::operator::{Announcer, Batch, Item, Operator, Out, Position, ProducerF
 use crate::origin::{Origin, WriterId};
 use crate::progress::{News, Progress};
 use crate::value::Value;
+
+/// The node, the writer and the id of each gap, and whether it is filled.
+pub(super) type CycledGaps = BTreeSet<(u32, WriterId, u64, bool)>;
+/// Ends a cycle whose stages give a gap another id in each round.
+const CYCLED_GAPS_MAX: usize = 1 << 16;
 
 impl Engine {
     /// Tell each stage what the later ones need of it, if the graph has changed.
@@ -163,13 +168,7 @@ impl Engine {
             match at.hop(port, &mut progress, &self.out) {
                 Hop::Next => (stage, port) = (stage + 1, 0),
                 Hop::Stop => return,
-                Hop::Sides => {
-                    let routes: Vec<_> = node.sides.iter().map(|side| side.2).collect();
-                    for route in routes {
-                        self.line_up_progress(route, &progress);
-                    }
-                    return;
-                }
+                Hop::Sides => return self.pass_to_sides(id, &progress),
                 Hop::Take => {
                     if let Some(operator) = node.operator(stage) {
                         operator.on_progress(port, progress, &mut self.out);
@@ -179,19 +178,70 @@ impl Engine {
                 }
             }
         }
-        if let (Sink::Route(route), false) = (node.sink, node.blocks_progress) {
+        if let (Sink::Route(route), blocks) = (node.sink, node.blocks_progress)
+            && (!blocks || self.passes_cycle(id, &progress))
+        {
             self.line_up_progress(route, &progress);
+        }
+    }
+
+    fn pass_to_sides(&mut self, id: u32, progress: &Progress) {
+        let node = &self.nodes[&id];
+        let routes: Vec<_> = node.sides.iter().map(|side| side.2).collect();
+        if !node.blocks_progress || self.passes_cycle(id, progress) {
+            for route in routes {
+                self.line_up_progress(route, progress);
+            }
+        }
+    }
+
+    /// Whether progress is a gap that has not passed this boundary of a cycle yet.
+    fn passes_cycle(&mut self, id: u32, progress: &Progress) -> bool {
+        let News::Gap(gap) = &progress.news else {
+            return false;
+        };
+        self.out.is_durable()
+            && self.cycled_gaps.len() < CYCLED_GAPS_MAX
+            && self
+                .cycled_gaps
+                .insert((id, progress.origin.writer(), gap.id, gap.is_filled))
+    }
+
+    /// Taint what a stage has emitted. The gaps of an actor go to all its outputs.
+    pub(super) fn apply_input_gaps(&mut self, id: u32, stage: usize) {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        if let Some((operator, gaps)) = node.operator_with_gaps(stage)
+            && !gaps.is_empty()
+        {
+            gaps.taint(operator, &mut self.out);
+            if node.stages[stage].has_side_results() {
+                for (_, progress) in std::mem::take(&mut self.out.progress) {
+                    self.pass_to_sides(id, &progress);
+                }
+            }
+        }
+    }
+
+    /// Prepare for the next durable input. A graph without any does not pay for `InputGaps`.
+    fn expect_gaps(&mut self) {
+        self.cycled_gaps.clear();
+        if self.needs_gaps && !std::mem::replace(&mut self.has_watermarks, true) {
+            self.connect_stages();
         }
     }
 
     /// Whether `push_progress` has an effect for a route.
     pub fn wants_progress(&mut self, route: usize) -> bool {
+        self.expect_gaps();
         self.settle_leads();
         self.routes[route].beat.is_some()
     }
 
     /// Deliver the progress of remote origins on a route.
     pub fn push_progress(&mut self, route: usize, all: &[Progress]) {
+        self.expect_gaps();
         self.settle_leads();
         self.out.gets_reports = true;
         for progress in all {
@@ -236,8 +286,9 @@ impl Engine {
             let operator = self
                 .nodes
                 .get_mut(&id)
-                .and_then(|node| node.operator(stage));
-            if let Some(gaps) = operator.and_then(|it| it.state_gaps(0)) {
+                .and_then(|node| node.operator_with_gaps(stage));
+            if let Some((operator, gaps)) = operator {
+                operator.accept_gaps(until);
                 gaps.accept(until);
             }
         }
@@ -245,6 +296,9 @@ impl Engine {
 
     /// Say when the next remote events were stored, in ns since 1970. None: they are live. Call `read_clocks` before.
     pub fn set_storage_time(&mut self, time: Option<i64>) {
+        if time.is_some() {
+            self.expect_gaps();
+        }
         self.out.is_live = time.is_none();
         if let Some(time) =
             time.filter(|time| self.out.stored.is_none_or(|(last, _)| last != *time))

@@ -139,6 +139,7 @@ impl Engine {
             self.own(sink, true);
         }
         self.has_watermarks |= node.stages.iter().any(Stage::needs_progress);
+        self.needs_gaps |= node.stages.iter().any(Stage::needs_gaps);
         self.topology += 1;
         self.nodes.insert(id, node);
         self.wire_template(id);
@@ -281,8 +282,8 @@ impl Engine {
             .ok_or_else(|| BuildError("no such operator".into()))?;
         let mut states = vec![Vec::new(); node.stages.len()];
         for (place, state) in states.iter_mut().enumerate() {
-            if let Some(operator) = node.operator(place) {
-                *state = save_layer(operator.as_mut(), self.producer, extent, level)?;
+            if let Some((operator, gaps)) = node.operator_with_gaps(place) {
+                *state = save_layer(operator, gaps, self.producer, extent, level)?;
             }
         }
         Ok(states)
@@ -348,8 +349,8 @@ impl Engine {
 
 fn load_stages(node: &mut Node, states: &[impl AsRef<[u8]>], own: Tag) -> Result<(), BuildError> {
     for (place, state) in states.iter().enumerate() {
-        if let Some(operator) = node.operator(place) {
-            load_layers(operator.as_mut(), own, state.as_ref())?;
+        if let Some((operator, gaps)) = node.operator_with_gaps(place) {
+            load_layers(operator, gaps, own, state.as_ref())?;
         }
     }
     Ok(())

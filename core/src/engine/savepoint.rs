@@ -198,7 +198,8 @@ impl Engine {
         for (id, node) in &mut self.nodes {
             let mut stages = vec![Vec::new(); node.stages.len()];
             for (place, own) in stages.iter_mut().enumerate() {
-                if let Some(operator) = node.operator(place) {
+                if let Some((operator, gaps)) = node.operator_with_gaps(place) {
+                    gaps.savepoint();
                     *own = operator.savepoint()?;
                 }
             }
@@ -263,6 +264,7 @@ impl Engine {
         let Some(savepoint) = self.supervision.as_mut().and_then(|it| it.savepoint.take()) else {
             return Ok(());
         };
+        self.cycled_gaps.clear();
         self.routes.roll_back();
         self.out.gaps.truncate(savepoint.gaps);
         self.tracer.savepoint();
@@ -295,7 +297,8 @@ impl Engine {
         (stages.filter_map(|stage| stage.progress_tracker.as_mut()))
             .for_each(ProgressTracker::forget);
         for (place, own) in saved.stages.iter().enumerate() {
-            if let Some(operator) = node.operator(place) {
+            if let Some((operator, gaps)) = node.operator_with_gaps(place) {
+                gaps.roll_back();
                 operator.roll_back(own)?;
             }
         }

@@ -494,7 +494,12 @@ impl Engine {
                     .zip(&node.inputs)
                     .any(|(waiting, input)| *waiting > 0 && (input.1, input.2) != (stage, port));
             let span = self.tracer.of_item(&item);
-            operator.on_item(port, item, &mut self.out);
+            if at.gaps.is_empty() {
+                operator.on_item(port, item, &mut self.out);
+            } else {
+                at.gaps
+                    .on_item(operator.as_mut(), port, item, &mut self.out);
+            }
             if timed && let Some(deadline) = operator.deadline() {
                 self.due = self.due.min(deadline);
             }
@@ -516,6 +521,9 @@ impl Engine {
 
     /// Collect what an operator emitted, counted and dropped.
     pub(super) fn spill(&mut self, id: u32, stage: usize) {
+        if self.needs_gaps && self.out.is_durable() {
+            self.apply_input_gaps(id, stage);
+        }
         let mut out = std::mem::take(&mut self.out);
         for entry in out.moves.drain(..) {
             self.account(id, entry);

@@ -110,9 +110,11 @@ impl Engine {
         reader.entered = lightweight.id;
         let value = if !reader.stages.get(stage).is_some_and(|at| at.takes_events) {
             Value::decode(codec, Some(&lightweight.payload), edge.route)
-        } else if let Some(inbox) = reader
-            .actor_inbox()
-            .filter(|inbox| inbox.takes_lightweight())
+        } else if reader.stages[stage].gaps.is_empty()
+            && lightweight.taints & crate::registry::STATE_PARTIAL == 0
+            && let Some(inbox) = reader
+                .actor_inbox()
+                .filter(|inbox| inbox.takes_lightweight())
         {
             if inbox.is_direct() {
                 self.next = Some(TurnAction::Tick(

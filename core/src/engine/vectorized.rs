@@ -418,7 +418,7 @@ impl Engine {
             let timed = node.stages.get(at.1).is_some_and(|stage| stage.timed);
             let takes_marks = (node.stages.get(at.1)).is_some_and(node::Stage::takes_progress);
             let wants_gaps = node.stages.get(at.1).is_some_and(|stage| stage.wants_gaps);
-            let Some(operator) = node.operator(at.1) else {
+            let Some((operator, gaps)) = node.operator_with_gaps(at.1) else {
                 break;
             };
             let items = match batch {
@@ -432,6 +432,7 @@ impl Engine {
                     continue;
                 }
                 Batch::Items(items) => items,
+                Batch::Chunk(chunk) if !gaps.is_empty() => chunk.items(),
                 Batch::Chunk(chunk) => match operator.on_chunk(at.2, chunk, &mut out) {
                     Ran::Done(chunk) => {
                         done.batches.push(Batch::Chunk(chunk));
@@ -462,7 +463,11 @@ impl Engine {
             {
                 let span = self.tracer.of_item(&item);
                 let position = (wants_gaps && !item.is_provisional).then(|| (row, item.position()));
-                operator.on_item(at.2, item, &mut out);
+                if gaps.is_empty() {
+                    operator.on_item(at.2, item, &mut out);
+                } else {
+                    gaps.on_item(operator, at.2, item, &mut out);
+                }
                 failed = position.filter(|_| !out.failures.is_empty());
                 failed_spans.extend(span.filter(|_| !out.failures.is_empty()));
                 let before = done.sides.len();

@@ -31,6 +31,32 @@ impl<'de> DeserializeSeed<'de> for Path<'_> {
     }
 }
 
+/// Compares a key with the start of a path, without copying it. If they match, it returns the rest of the path.
+struct Name<'a>(&'a [PathSegment]);
+
+impl<'de, 'a> DeserializeSeed<'de> for Name<'a> {
+    type Value = Option<Path<'a>>;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl<'a> Visitor<'_> for Name<'a> {
+    type Value = Option<Path<'a>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a key")
+    }
+
+    fn visit_str<E>(self, name: &str) -> Result<Self::Value, E> {
+        Ok(match self.0 {
+            [PathSegment::Name(wanted), rest @ ..] if *wanted == *name => Some(Path(rest)),
+            _ => None,
+        })
+    }
+}
+
 /// A scalar before the end of the path means that the field is missing.
 macro_rules! scalar {
     ($name:ident, $kind:ty) => {
@@ -59,12 +85,10 @@ impl<'de> Visitor<'de> for Path<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut found = None;
-        while let Some(name) = map.next_key::<std::borrow::Cow<'de, str>>()? {
-            match self.0.split_first() {
-                Some((PathSegment::Name(wanted), rest)) if *wanted == *name => {
-                    found = map.next_value_seed(Path(rest))?;
-                }
-                _ => {
+        while let Some(rest) = map.next_key_seed(Name(self.0))? {
+            match rest {
+                Some(rest) => found = map.next_value_seed(rest)?,
+                None => {
                     map.next_value::<IgnoredAny>()?;
                 }
             }

@@ -80,9 +80,9 @@ impl Announcer {
         let merged = self.watermarks.merged_id();
         for Progress { origin, news, .. } in self.step.drain(..) {
             match news {
-                News::Writes(_) => self.urgent.push((origin, news)),
+                News::Writes(..) => self.urgent.push((origin, news)),
                 News::Gap(gap) => drop(self.gaps.insert((origin.writer(), gap.id), gap)),
-                News::Stored(_) | News::Waits(_) => {}
+                News::Stored(_) | News::Waits(_) | News::WrittenBefore(_) => {}
                 News::Missing(true) => {
                     self.statements.remove(&(RESUMED, origin.writer()));
                     self.urgent.push((origin, news));

@@ -1,5 +1,8 @@
 //! `debounce`, `sample`, `coalesce` and `throttle` on durable inputs, where they use event time. So a backlog and a replay
 //! give the results of the live run. Other items go to the operator of `pace.rs`, which uses the steady clock.
+//!
+//! A period of `coalesce` and `throttle` begins with the first item after the previous one. So a gap shifts all periods
+//! until the key pauses for a whole duration, and their results are tainted.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,11 +11,15 @@ use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Waterm
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
 use crate::origin::{BOUNDED, DERIVED, EXPLICIT, SHARED};
-use crate::progress::Progress;
-use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason, STATE_EARLY};
+use crate::progress::{News, Progress};
+use crate::registry::{
+    DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason, STATE_EARLY, STATE_PARTIAL,
+};
 
 /// For so many silent keys, `throttle` remembers that their next item follows dropped ones.
 pub(super) const OWED_MAX: usize = 4096;
+/// Beyond so many keys with shifted periods, the one that has been silent the longest counts as paused.
+const SHIFTED_MAX: usize = 1 << 20;
 
 /// Which items of a key share a period.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,6 +62,8 @@ struct EventPace {
     periods: Keyed<Period>,
     /// Keys whose next item follows dropped ones.
     owed: Keyed<()>,
+    /// The times of the first and the last item of each key whose periods a gap may have shifted.
+    shifted: Keyed<(i64, i64)>,
 }
 
 /// Create an operator with a duration in ns, which leaves the items that are not from a store to `by_clock`.
@@ -74,6 +83,7 @@ pub(super) fn build(
         watermarks: Watermarks::new(clock),
         periods: Keyed::new(keys_default()),
         owed: Keyed::new(OWED_MAX),
+        shifted: Keyed::new(SHIFTED_MAX),
     }))
 }
 
@@ -93,6 +103,7 @@ impl EventPace {
             self.end(&key, End::Forced, item.ingest, out);
         }
         let (is_new, ns) = (self.periods.get(&key).is_none(), self.ns);
+        let shifted_since = self.shifted_since(&key, time);
         let period = &mut self.periods.touch(&key).state;
         if is_new || (self.kind == Kind::Debounce && time > period.first) {
             period.first = match self.kind {
@@ -102,6 +113,12 @@ impl EventPace {
             period.last = period.first.saturating_add(ns - 1).min(NOTHING - 1);
         }
         let last = period.last;
+        if let Some(since) = shifted_since {
+            item.mark(STATE_PARTIAL);
+            if is_new || since == time {
+                self.watermarks.omit_results(&key, since, last, out);
+            }
+        }
         if self.kind == Kind::Debounce && last <= arrival.own_watermark && !item.origin.has(DERIVED)
         {
             // Another key of its origin is ahead by more than the delay, so its timer waits for nothing.
@@ -145,6 +162,22 @@ impl EventPace {
             }
         }
         self.watermarks.schedule(&key, last);
+    }
+
+    /// Record the time of an item. Returns since when the periods of its key may be shifted, if they still are.
+    fn shifted_since(&mut self, key: &Key, time: i64) -> Option<i64> {
+        if !matches!(self.kind, Kind::Coalesce | Kind::Throttle) {
+            return None;
+        }
+        let first = time.saturating_sub(self.ns - 1);
+        let known = self.shifted.take(key).map(|entry| entry.state);
+        let (since, last) = known.filter(|(_, last)| *last >= first).or_else(|| {
+            self.watermarks
+                .lasting_gap(key, first, time)
+                .map(|_| (time, time))
+        })?;
+        self.shifted.touch(key).state = (since, last.max(time));
+        Some(since)
     }
 
     /// End the periods that the watermarks of their keys have passed.
@@ -223,6 +256,11 @@ impl Operator for EventPace {
         self.watermarks.lead(lead.stage, lead.beat);
     }
 
+    fn accept_gaps(&mut self, until: i64) {
+        self.watermarks.state.accepted_until = until;
+        self.shifted.clear();
+    }
+
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
         if out.is_durable() && !out.is_live {
             let now = item.ingest;
@@ -240,6 +278,8 @@ impl Operator for EventPace {
             self.watermarks.take_progress(port, progress, out);
             self.end_due(out.now, out);
             self.watermarks.pass_on(out);
+        } else if matches!(progress.news, News::Gap(_)) {
+            out.progress(progress);
         }
     }
 
@@ -263,6 +303,7 @@ impl Operator for EventPace {
         for (_, key) in keys {
             self.end(&key, End::Forced, now, out);
         }
+        self.shifted.clear();
         self.watermarks.reset();
     }
 
@@ -286,7 +327,11 @@ impl Operator for EventPace {
     fn tables(&mut self) -> Vec<&mut dyn Table> {
         let mut tables = self.by_clock.tables();
         tables.extend(self.watermarks.tables());
-        tables.extend([&mut self.periods as &mut dyn Table, &mut self.owed]);
+        tables.extend([
+            &mut self.periods as &mut dyn Table,
+            &mut self.owed,
+            &mut self.shifted,
+        ]);
         tables
     }
 

@@ -85,10 +85,11 @@ impl Expiring {
     }
 
     fn delete_expired(&mut self, out: &mut Out) {
-        while let Some((key, _)) = self.watermarks.take_due() {
+        while let Some((key, scheduled)) = self.watermarks.take_due() {
             let last = self.last.get(&key).map_or(i64::MIN, |entry| entry.state);
             let due = last.saturating_add(self.ns);
-            if self.watermarks.of_key(&key) < due {
+            // Taking the key at its present time records whether that is in a gap.
+            if scheduled < due || self.watermarks.of_key(&key) < due {
                 self.watermarks.schedule(&key, due);
             } else {
                 self.stage.forget(&key, out);
@@ -114,6 +115,10 @@ impl Operator for Expiring {
 
     fn state_gaps(&mut self, port: usize) -> Option<&mut super::StateGaps> {
         self.stage.state_gaps(port)
+    }
+
+    fn newest(&self, port: usize, key: &Key) -> Option<&Item> {
+        self.stage.newest(port, key)
     }
 
     fn preload(&mut self, item: Item) {

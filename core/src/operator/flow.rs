@@ -216,7 +216,7 @@ pub(crate) fn selects(kind: &str, with: &Config) -> bool {
     let sets_key = Keying::of(kind, with, 0) != Keying::Same;
     sets_key
         || functions(with).any(drops)
-        || ["distinct", "filter", "hysteresis", "template"].contains(&kind)
+        || ["distinct", "filter", "hysteresis", "inbox", "template"].contains(&kind)
 }
 
 /// Return how each function of a stage is called, followed by its name.

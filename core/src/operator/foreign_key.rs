@@ -114,6 +114,18 @@ impl Operator for ForeignKey {
         }
     }
 
+    fn newest(&self, port: usize, key: &Key) -> Option<&Item> {
+        let row = &self.rows.get(key)?.state;
+        if port == 0 {
+            return Some(&row.item);
+        }
+        self.referred
+            .get(&row.refers_to)?
+            .state
+            .get(port - 1)?
+            .as_ref()
+    }
+
     fn forget(&mut self, key: &Key, _out: &mut Out) {
         if let Some(row) = self.rows.take(key) {
             self.index.remove(&indexed(&row));

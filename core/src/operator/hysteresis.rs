@@ -1,13 +1,15 @@
 //! `hysteresis`: true once a value reaches `high`, until it falls to `low`. Emits the first state and every change.
+//!
+//! After a gap, the state is partial until a value is outside the two limits.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
-use super::{BuildError, Item, Operator, Out, Table, config};
+use super::{BuildError, Item, Operator, Out, StateGaps, Table, config};
 use crate::expr::Expr;
 use crate::key::FullKey;
-use crate::registry::DropReason;
+use crate::registry::{DropReason, STATE_PARTIAL};
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -23,7 +25,14 @@ struct Hysteresis {
     low: f64,
     high: f64,
     of: Expr,
-    on: Keyed<Option<bool>>,
+    on: Keyed<State>,
+    gaps: StateGaps,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct State {
+    is_on: Option<bool>,
+    is_partial: bool,
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -37,27 +46,43 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         high,
         of,
         on: Keyed::new(keys_default()),
+        gaps: StateGaps::default(),
     }))
 }
 
 impl Operator for Hysteresis {
-    fn on_item(&mut self, _port: usize, item: Item, out: &mut Out) {
+    fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
+        (port == 0).then_some(&mut self.gaps)
+    }
+
+    fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         let number = match self.of.value(&item).map(|value| value.number()) {
             Ok(Some(number)) => number,
             Ok(None) => return out.fail("the value is not a number"),
             Err(fault) => return out.fail(fault),
         };
         let entry = self.on.touch(&item.key);
-        let before = entry.state;
+        self.gaps.check(&mut item);
+        let is_decisive = (number > self.low) == (number >= self.high);
+        let is_tainted = item.taints & STATE_PARTIAL != 0;
+        let is_partial = is_tainted || entry.state.is_partial;
+        entry.state.is_partial = is_partial && !is_decisive;
+        let before = entry.state.is_on;
         let now = if before == Some(true) {
             number > self.low
         } else {
             number >= self.high
         };
         if before == Some(now) {
+            if is_tainted || (is_partial && is_decisive) {
+                out.progress(item.missing_result());
+            }
             return out.drop(DropReason::Coalesced, &item);
         }
-        entry.state = Some(now);
+        entry.state.is_on = Some(now);
+        if is_partial {
+            item.mark(STATE_PARTIAL);
+        }
         let mut item = item.with(Value::Bool(now));
         item.mark(std::mem::take(&mut entry.mark));
         out.emit(item);
@@ -72,6 +97,6 @@ impl Operator for Hysteresis {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        vec![&mut self.on]
+        self.gaps.with_tables(&mut self.on)
     }
 }

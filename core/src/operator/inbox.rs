@@ -42,6 +42,7 @@ const OUTPUTS: [&str; WAYS_MAX + 1] = {
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools, reason = "independent settings")]
 struct Settings {
     /// The settings of `tick`. None: the actor has no inputs.
     tick: Option<Config>,
@@ -55,6 +56,8 @@ struct Settings {
     stored: bool,
     /// Whether later ticks may run while one waits to be repeated.
     parallel: bool,
+    /// Whether the actor begins with a state.
+    remembers: bool,
 }
 
 /// Why an actor has a tick.
@@ -199,6 +202,7 @@ pub enum Phase {
 
 /// See the module.
 #[allow(missing_debug_implementations, reason = "may be large")]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct Inbox {
     settings: Settings,
     tick: Option<Tick>,
@@ -217,6 +221,8 @@ pub struct Inbox {
     pub(crate) blocked: bool,
     /// Whether a failure has stopped the actor.
     pub stopped: bool,
+    /// Whether the actor has a state, so that all its results depend on the gaps of its inputs.
+    pub remembers: bool,
     /// How far the actor is from its end.
     pub phase: Phase,
     /// Events of complete ticks, as (port, id). The engine takes them and counts them as delivered.
@@ -238,6 +244,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         .resize_with(settings.outputs.len(), VecDeque::new);
     Ok(Box::new(Inbox {
         tick: settings.tick.take().as_ref().map(Tick::new).transpose()?,
+        remembers: settings.remembers,
         confirmed: if settings.stored { 0 } else { u64::MAX },
         settings,
         state,
@@ -248,6 +255,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         asleep: true,
         blocked: false,
         stopped: false,
+
         phase: Phase::Running,
         completed: Vec::new(),
     }))
@@ -578,6 +586,10 @@ impl Operator for Inbox {
             held,
             ..Entry::default()
         });
+    }
+
+    fn newest(&self, port: usize, key: &key::FullKey) -> Option<&Item> {
+        self.tick.as_ref()?.newest(port, key)
     }
 
     fn timed(&self) -> bool {

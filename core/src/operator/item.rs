@@ -6,8 +6,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Event, EventId, ParentRange, add_range, root_trace};
+use crate::gap::{Cause, Gap};
 use crate::key;
 use crate::origin::{Origin, WriterId, digest};
+use crate::progress::{News, Progress};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
 use crate::trace::{Link, TraceContext};
@@ -281,5 +283,15 @@ impl Record {
     #[inline]
     pub(crate) fn position(&self) -> Position {
         (self.origin.id.writer(), self.key.clone(), self.time)
+    }
+
+    /// Return the gap of its result, which a stage may have omitted because of another gap.
+    #[cold]
+    pub(crate) fn missing_result(&self) -> Progress {
+        Progress {
+            origin: self.origin.id,
+            epoch: 0,
+            news: News::Gap(Gap::at(Cause::Tainted, &self.key, self.time)),
+        }
     }
 }

@@ -177,6 +177,11 @@ impl Operator for Latest {
         Ran::Done(chunk)
     }
 
+    fn newest(&self, port: usize, key: &Key) -> Option<&Item> {
+        self.side(if self.keyed { key } else { &None }, port)
+            .map(|(_, item)| item)
+    }
+
     fn forget(&mut self, key: &Key, _out: &mut Out) {
         self.known.remove(key);
     }

@@ -142,7 +142,7 @@ impl Lookup {
                 is_shared,
             };
             let mut found = self.gaps.gaps.find(source);
-            found.any(|(_, gap)| gap.cause != Cause::Expired && gap.overlaps(since, left.time))
+            found.any(|(_, gap)| gap.overlaps(since, left.time))
         });
         if has_gap { STATE_PARTIAL } else { 0 }
     }

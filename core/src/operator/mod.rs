@@ -2,7 +2,8 @@
 //!
 //! An operator is a state machine that takes items on its ports and emits items. It must not read a clock: the time is
 //! in the items, and in `on_time` if the operator asked for it. It calls no foreign code, and its state is bounded. To
-//! add an operator, create a file in this folder with a `build` function, and add a line to `build` below.
+//! add an operator, create a file in this folder with a `build` function, and add its kind to `build` below, to
+//! `Flow::of` and to `GapEffect::of`.
 
 use std::sync::Arc;
 
@@ -31,9 +32,11 @@ mod first_result;
 pub(crate) mod flow;
 mod fold;
 mod foreign_key;
+pub(crate) mod gap_effect;
 mod gaps;
 mod hysteresis;
 pub mod inbox;
+pub(crate) mod input_gaps;
 pub mod inputs;
 mod interval;
 pub mod item;
@@ -142,6 +145,18 @@ pub trait Operator: Send {
     /// Return where the gaps of a port are recorded, if they taint the state of its keys.
     fn state_gaps(&mut self, _port: usize) -> Option<&mut StateGaps> {
         None
+    }
+
+    /// For `GapEffect::UntilReplaced`: return the item of a port that the next result of a key depends on.
+    fn newest(&self, _port: usize, _key: &crate::key::FullKey) -> Option<&Item> {
+        None
+    }
+
+    /// Let the gaps that end at or before a time affect no further results after their end.
+    fn accept_gaps(&mut self, until: i64) {
+        if let Some(gaps) = self.state_gaps(0) {
+            gaps.accept(until);
+        }
     }
 
     /// Take a stored version of the table on its second port, ahead of a replay.

@@ -2,8 +2,10 @@
 //! changed since the layer before it. So the cost of saving follows the change, not the state.
 //!
 //! A layer has the stage's own bytes (`Operator::save`), of which only the last count, and a part for each `Table`.
+//! A last part has its `InputGaps`, if there are any.
 //! Each layer begins with its length, so layers are joined by appending their bytes.
 
+use super::input_gaps::InputGaps;
 use super::{BuildError, Operator};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
@@ -41,6 +43,7 @@ pub trait Table {
 /// Return a layer of a stage. It is empty if the whole state is asked for, and the stage has none.
 pub(crate) fn save_layer(
     operator: &mut dyn Operator,
+    gaps: &InputGaps,
     producer: Tag,
     extent: Extent,
     level: FormatLevel,
@@ -49,6 +52,7 @@ pub(crate) fn save_layer(
     for table in operator.tables() {
         parts.push(table.save(extent, level)?);
     }
+    parts.extend(gaps.save()?);
     if extent == Extent::Whole && parts.iter().all(Vec::is_empty) {
         return Ok(Vec::new());
     }
@@ -66,16 +70,18 @@ pub(crate) fn save_layer(
 /// Restore a stage from its layers. The events of the graph that has saved them now belong to `producer`.
 pub(crate) fn load_layers(
     operator: &mut dyn Operator,
+    gaps: &mut InputGaps,
     producer: Tag,
     state: &[u8],
 ) -> Result<(), BuildError> {
     let mut tables = vec![Vec::new(); operator.tables().len()];
-    let mut last = None;
+    let (mut last, mut last_gaps) = (None, None);
     for layer in split(state)? {
         let (from, rest) = layer.split_first_chunk().ok_or_else(invalid)?;
         let parts = split(rest)?;
         let (own, parts) = parts.split_first().ok_or_else(invalid)?;
-        if parts.len() != tables.len() {
+        last_gaps = parts.get(tables.len()).copied();
+        if parts.len() != tables.len() + usize::from(last_gaps.is_some()) {
             return Err(invalid());
         }
         for (table, part) in tables.iter_mut().zip(parts) {
@@ -83,6 +89,7 @@ pub(crate) fn load_layers(
         }
         last = Some((*from, *own));
     }
+    gaps.load(last_gaps)?;
     let Some((from, own)) = last.filter(|(_, own)| !own.is_empty() || !tables.is_empty()) else {
         return Ok(());
     };

@@ -6,7 +6,7 @@
 use super::gaps::{Gaps, Source};
 use super::keyed::Keyed;
 use super::{Record, Table};
-use crate::gap::{Cause, Gap};
+use crate::gap::{AT_NEXT_EVENT, Cause, Gap};
 use crate::origin::{SHARED, WriterId};
 use crate::registry::STATE_PARTIAL;
 
@@ -65,7 +65,10 @@ impl StateGaps {
             found.filter(|(_, gap)| gap.overlaps(item.time.saturating_sub(self.expire), last));
         let known = self.tainted.get(&item.key).map_or(0, |entry| entry.state);
         let new = found.filter(|(number, _)| *number > known);
-        let new = new.map(|(number, gap)| (*number, gap.until));
+        let new = new.map(|(number, gap)| match gap.until {
+            AT_NEXT_EVENT => (*number, gap.since),
+            until => (*number, until),
+        });
         let Some((newest, until)) = new.reduce(|a, b| (a.0.max(b.0), a.1.max(b.1))) else {
             return false;
         };

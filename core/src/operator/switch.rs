@@ -147,6 +147,10 @@ impl Operator for Switch {
         }
     }
 
+    fn newest(&self, _port: usize, key: &Key) -> Option<&Item> {
+        self.choice(key).map(|(_, item)| item)
+    }
+
     fn forget(&mut self, key: &Key, _out: &mut Out) {
         self.keys.remove(key);
     }

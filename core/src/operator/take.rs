@@ -6,10 +6,11 @@ use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
 use super::literal::Literal;
-use super::{BuildError, Item, Operator, Out, Record, Table, config, load, save};
+use super::{BuildError, Item, Operator, Out, Record, StateGaps, Table, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::key::FullKey;
 use crate::origin::NONE;
+use crate::registry::STATE_PARTIAL;
 
 const UNTIL: usize = 1;
 /// Maximum number of values for `start_with`.
@@ -27,7 +28,17 @@ struct Take {
     count: Option<u64>,
     state: Taken,
     /// With a count: how many values of each key have passed. Otherwise, the keys that have ended.
-    keys: Keyed<u64>,
+    keys: Keyed<Count>,
+    gaps: StateGaps,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Count {
+    passed: u64,
+    /// How many of them were incomplete results, which may not exist without a gap. As many later values might have passed.
+    incomplete: u64,
+    /// Whether values may be missing from the count.
+    is_partial: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -41,7 +52,12 @@ pub(super) fn take(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let TakeSettings { count } = config(with)?;
     let state = Taken::default();
     let keys = Keyed::new(keys_default());
-    Ok(Box::new(Take { count, state, keys }))
+    Ok(Box::new(Take {
+        count,
+        state,
+        keys,
+        gaps: StateGaps::default(),
+    }))
 }
 
 impl Take {
@@ -54,13 +70,25 @@ impl Take {
                 .is_some_and(|count| self.state.passed >= all(count))
     }
 
-    fn admits(&mut self, item: &Item) -> bool {
+    fn admits(&mut self, item: &mut Item, out: &mut Out) -> bool {
         let Some(count) = self.count else {
             return self.keys.find_covering(&item.key, Some).is_none();
         };
-        let passed = &mut self.keys.touch(&item.key).state;
-        let admits = *passed < count;
-        *passed += u64::from(admits);
+        let is_incomplete = item.taints & STATE_PARTIAL != 0;
+        self.gaps.check(item);
+        let own = &mut self.keys.touch(&item.key).state;
+        own.is_partial |= item.taints & STATE_PARTIAL != 0;
+        let admits = own.passed < count;
+        if admits {
+            own.passed += 1;
+            own.incomplete += u64::from(is_incomplete);
+            if own.is_partial {
+                item.mark(STATE_PARTIAL);
+            }
+        } else if own.incomplete > 0 {
+            own.incomplete -= u64::from(!is_incomplete);
+            out.progress(item.missing_result());
+        }
         admits
     }
 }
@@ -70,19 +98,23 @@ impl Operator for Take {
         &["in", "until"]
     }
 
-    fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
+    fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
+        (port == 0 && self.count.is_some()).then_some(&mut self.gaps)
+    }
+
+    fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
         if port == UNTIL && item.key.is_none() {
             self.state.over = true;
         } else if port == UNTIL {
             self.keys.touch(&item.key);
-        } else if !self.state.over && self.admits(&item) {
+        } else if !self.state.over && self.admits(&mut item, out) {
             self.state.passed += 1;
             out.emit(item);
         }
     }
 
     fn forget(&mut self, key: &FullKey, _out: &mut Out) {
-        let passed = self.keys.take(key).map_or(0, |entry| entry.state);
+        let passed = self.keys.take(key).map_or(0, |entry| entry.state.passed);
         self.state.passed = self.state.passed.saturating_sub(passed);
     }
 
@@ -98,7 +130,7 @@ impl Operator for Take {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        vec![&mut self.keys]
+        self.gaps.with_tables(&mut self.keys)
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

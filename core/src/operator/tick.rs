@@ -285,6 +285,10 @@ impl Operator for Tick {
         }
     }
 
+    fn newest(&self, port: usize, _key: &crate::key::FullKey) -> Option<&Item> {
+        self.waiting.get(port)?.back()
+    }
+
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         vec![("depth", self.depth() as u64)]
     }

@@ -12,9 +12,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed, keys_default};
-use super::watermark::{
-    self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, WAIT_MAX, Waiting, Watermarks,
-};
+use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, Waiting, Watermarks};
 use super::{
     BuildError, Chunk, Column, FEEDBACK, Item, Lead, Operator, Out, RESUME, Ran, Record, StateGaps,
     Table, config, load, save,
@@ -112,7 +110,8 @@ pub(super) fn with_time(with: &Config) -> Result<Box<dyn Operator>, BuildError> 
     // A key with a timer does not expire.
     let reach = expire.filter(|_| !clock.early).unwrap_or(i64::MAX);
     gaps.expire = reach;
-    watermarks.clock.has_timers = clock.early;
+    // A missing item may have set a timer for any time.
+    watermarks.clock.horizon = if clock.early { i64::MAX } else { 0 };
     Ok(Box::new(WithTime {
         watermarks,
         gaps,
@@ -162,6 +161,7 @@ impl WithTime {
 
     /// Pass the next key that is due to the callback. If there is none, pass the item that waits, and the progress.
     fn proceed(&mut self, waiting: Option<Item>, out: &mut Out) {
+        self.watermarks.extend_gaps(out);
         let passed =
             (self.watermarks.take_due()).or_else(|| self.take_due_before(waiting.as_ref()?));
         let is_early = passed.is_none();
@@ -276,6 +276,11 @@ impl Operator for WithTime {
         (port == 0).then_some(&mut self.gaps)
     }
 
+    fn accept_gaps(&mut self, until: i64) {
+        self.watermarks.state.accepted_until = until;
+        self.gaps.accept(until);
+    }
+
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
         match port {
             0 => self.take(item, out),
@@ -288,13 +293,6 @@ impl Operator for WithTime {
                 self.proceed(waiting, out);
             }
             FEEDBACK => {
-                if self.watermarks.clock.has_timers {
-                    let delay = item
-                        .time
-                        .saturating_sub(self.watermarks.floor_of(&item.key));
-                    let longest = &mut self.watermarks.state.timer_delay;
-                    *longest = delay.clamp(0, WAIT_MAX).max(*longest);
-                }
                 self.watermarks.schedule(&item.key, item.time);
                 if !self.will_resume {
                     self.proceed(None, out);

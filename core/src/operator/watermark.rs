@@ -77,10 +77,14 @@ pub(super) struct State {
     /// If the minimum of all origins is passed on: the last time of it that was.
     merged_told: Option<i64>,
     day: WallClockMonitor,
+    /// No `News::WrittenBefore` applies from this time of storage on.
+    limits_end_at: i64,
     /// The longest wait of any writer, ns.
     pub(super) wait_max: i64,
-    /// The longest time from an item to a timer that a function has set for it, ns.
-    pub(super) timer_delay: i64,
+    /// Up to this time, the later stages know which results may be missing within `Clock::horizon` of a gap.
+    extended_until: i64,
+    /// The gaps that end at or before this time are accepted.
+    pub(super) accepted_until: i64,
     /// Whether it has had a key that any origin may write.
     has_shared_keys: bool,
     /// Whether a key has been due in an open gap.
@@ -102,11 +106,13 @@ impl Default for State {
             next_number: PORTS,
             expires_at: NOTHING,
             merged_told: None,
+            limits_end_at: UNKNOWN,
             day: WallClockMonitor::default(),
             wait_max: WAIT_MAX,
             has_shared_keys: false,
             has_given_up: false,
-            timer_delay: 0,
+            extended_until: UNKNOWN,
+            accepted_until: UNKNOWN,
             has_unfinished_gaps: false,
         }
     }
@@ -400,7 +406,7 @@ impl Watermarks {
         self.has_tick = origin.name == passing::TICK || matches!(news, News::Retired(_));
         match news {
             _ if self.clock.watermark && !matches!(news, News::Gap(_)) => {}
-            News::Reached { .. } | News::Writes(_) if self.clock.has_own_time() => {}
+            News::Reached { .. } | News::Writes(..) if self.clock.has_own_time() => {}
             News::Reached {
                 time,
                 is_derived,
@@ -425,10 +431,10 @@ impl Watermarks {
                     self.reach(number, time, false, out);
                 }
             }
-            News::Writes(key) => {
+            News::Writes(key, after) => {
                 let number = self.number_of(port, origin, epoch, out);
                 if self.stage == 0 {
-                    self.pass_writer(&key, number, out);
+                    self.pass_writer(&key, after, number, out);
                 } else {
                     self.add_writer(&key, number, out);
                 }

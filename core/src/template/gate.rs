@@ -34,5 +34,9 @@ impl Behavior for Gate {
         tick.pass(if open { OUT } else { BLOCKED })
     }
 
+    fn newest(&self) -> Option<&Item> {
+        self.control.as_ref().map(|(_, item)| item)
+    }
+
     keeps!(control);
 }

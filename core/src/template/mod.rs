@@ -30,7 +30,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
 use crate::format_level::FormatLevel;
-use crate::operator::{BuildError, config};
+use crate::operator::{BuildError, Item, config};
 pub(crate) use runner::{Runner, build};
 use streams::Reading;
 use tick::Tick;
@@ -77,6 +77,11 @@ trait Behavior: Send {
     /// How many events or streams are in the state, to be emitted later.
     fn kept(&self) -> usize {
         0
+    }
+
+    /// See `Operator::newest`.
+    fn newest(&self) -> Option<&Item> {
+        None
     }
 
     /// Metrics for listings.

@@ -367,6 +367,10 @@ impl Operator for Runner {
         self.take(port, item, only.map_or(u64::MAX, |input| 1 << input), out);
     }
 
+    fn newest(&self, _port: usize, _key: &crate::key::FullKey) -> Option<&Item> {
+        self.behavior.newest()
+    }
+
     fn template(&mut self) -> Option<&mut Self> {
         Some(self)
     }

@@ -180,6 +180,31 @@ async def test_one_failing_event_in_a_shared_step_fails_alone(simulated_mesh: Si
         assert [event.value for event in results if event.device == name] == list(range(1, count + 1))
 
 
+async def test_reports_keep_their_place_in_a_shared_step(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    fleet = await start_fleet(mesh)
+    # The event times hardly advance, so only the report after six seconds can fire a timer.
+    start_ns = time.time_ns() - 10**9
+    for number, pause_s in enumerate([3.1, 2.7, 0.1, 0.1]):
+        for name in TRUCKS:
+            value = 0.0 if (number, name) == (2, TRUCKS[3]) else 2.0**number
+            key = "alarm" if number in (0, 3) else "other"
+            fleet.publish(FUEL.of(name), value, key=key, time=start_ns + number)
+        await mesh.advance(pause_s)
+    await mesh.start(
+        (
+            "w1",
+            app_of(lambda node: node.pipe(FUEL).map(8 / mf.value).debounce("4s").into(RESULTS, name="job")),
+        )
+    )
+    await mesh.advance(10)
+    alarms = [event for event in await fleet.history(RESULTS) if event.key == "alarm"]
+    for name in TRUCKS:
+        assert [event.value for event in alarms if event.device == name] == [8.0, 1.0]
+    assert [len(row["dead_letters"]) for row in await rows(mesh)] == [1]
+
+
 async def test_the_acknowledgement_of_one_input_says_nothing_about_another(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import shutil
 import time
@@ -16,7 +17,7 @@ import pytest
 import meshfold as mf
 from mesh.tests.log.test_progress_reports import read
 from mesh.tests.support.node_parts import parts_of
-from mesh.tests.support.store_faults import api
+from mesh.tests.support.store_faults import api, disk_of
 from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
@@ -24,6 +25,7 @@ from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import EntryReader, StreamMessage
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import pack, unpack
+from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_security import Header
 
 pytestmark = pytest.mark.slow
@@ -54,6 +56,13 @@ async def wait_for_sums(
         await mesh.skip("1m")
         await mesh.advance(3)
     return await sums(node, device)
+
+
+def remove_outboxes(mesh: SimulatedMesh, node: str) -> None:
+    files = list(mesh.folder(node).rglob("durable*"))
+    assert files
+    for path in files:
+        (shutil.rmtree if path.is_dir() else Path.unlink)(path)
 
 
 def hide_entry(
@@ -223,17 +232,106 @@ async def test_events_that_never_reach_the_store_are_a_gap(
             with pytest.raises(QueueFull):
                 await truck.publish(r, 1)
     else:
-        folder = mesh.folder("truck-1")
         with mesh.disconnect("truck-1"):
             await truck.publish(r, 1)
             mesh.kill(truck)
-        files = list(folder.rglob("durable*"))
-        assert files
-        for path in files:
-            (shutil.rmtree if path.is_dir() else Path.unlink)(path)
+        remove_outboxes(mesh, "truck-1")
         truck = await mesh.start("truck-1")
         await truck.publish(r, 1)
     assert await wait_for_sums(mesh, office, 1) == ["tainted"]
+
+
+@pytest.mark.parametrize(
+    ("fate", "has_times"), [("lost", False), ("lost", True), ("refilled", True), ("read before", False)]
+)
+async def test_the_last_appended_events_are_a_gap_while_the_store_lacks_them(
+    simulated_mesh: SimulatedMesh, fate: str, has_times: bool
+) -> None:
+    async def append(node: mf.Node, litres: int) -> None:
+        await node.append(COPIES, [(litres, {"time": time.time_ns() - 3600 * 10**9} if has_times else {})])
+        await mesh.advance(3)
+
+    mesh = simulated_mesh
+    mesh.allow_failures("lost")
+    _, server = await mesh.start(summing(COPIES, "5m"), "server")
+    await append(server, 1)
+    if fate != "read before":
+        await mesh.stop("office")
+    (stream,) = disk_of(mesh).streams.values()
+    first_seq = stream.last_seq + 1
+    await append(server, 2)
+    await mesh.stop(server)
+    for seq in range(first_seq, stream.last_seq + 1):
+        stream.remove(seq)
+    if fate != "refilled":
+        remove_outboxes(mesh, "server")
+    office = await mesh.restart("office")
+    await mesh.advance(5)
+    server = await mesh.start("server")
+    await mesh.advance(10)
+    await mesh.skip("5m")
+    await append(server, 4)
+    assert (await wait_for_sums(mesh, office, 1, None))[0] == ("tainted" if fate == "lost" else 3)
+
+
+async def test_a_full_outbox_and_queue_reject_events_and_lose_none(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    r = FLEET.of("truck-1")
+    monkeypatch.setattr("meshfold_mesh.log.options.SIZE_BYTES_MIN", 1)
+    monkeypatch.setattr("meshfold_mesh.log.writing.sealing_queue.TAP_EVENTS_MAX", 4)
+    office, truck = await mesh.start(summing(FLEET, "1m"), "truck-1")
+    truck.share(r, outbox_bytes=2000)
+    accepted = 0
+    with mesh.disconnect("truck-1"):
+        with contextlib.suppress(QueueFull):
+            while accepted < 50:
+                truck.graph.publish(r, 1)
+                accepted += 1
+                await mesh.advance(0.2)
+        await mesh.stop(truck)
+    assert accepted < 50
+    truck = await mesh.start("truck-1")
+    await truck.publish(r, 1)
+    assert await wait_for_sums(mesh, office, 1) == [accepted + 1]
+
+
+async def test_an_entry_whose_key_is_missing_is_a_gap(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    r = mf.route("truck-1/tank/driver", int, retention="7d", shreddable=True)
+    _, truck = await mesh.start(summing(r, "1m"), "truck-1")
+    await truck.publish(r, 1, until="processed")
+    await mesh.stop("office")
+    await mesh.command(f"key rotate {r.text}")
+    await mesh.advance(5)
+    await truck.publish(r, 2, until="broker")
+    await mesh.command(f"key shred {r.text} 2", check=False)
+    await mesh.advance(5)
+    office = await mesh.start("office")
+    await mesh.skip("1m")
+    await truck.publish(r, 4)
+    assert await wait_for_sums(mesh, office, 2, None) == ["tainted", 4]
+
+
+@pytest.mark.parametrize("has_sent_all", [True, False])
+async def test_a_retired_node_with_a_temporary_folder_leaves_a_gap_unless_it_has_sent_all(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, has_sent_all: bool
+) -> None:
+    def find_temporary(context: None, config: None, options: dict[str, Any]) -> object:
+        return find_mesh(context, config, options | {"temporary_state": True})
+
+    mesh = simulated_mesh
+    mesh.allow_failures("temporary")
+    office = await mesh.start(summing(COPIES, "1m"))
+    monkeypatch.setattr("meshfold_testing.programs.find_mesh", find_temporary)
+    pod = await mesh.start("pod")
+    await pod.publish(COPIES, 1)
+    with contextlib.nullcontext() if has_sent_all else mesh.disconnect("pod"):
+        await pod.publish(COPIES, 2, until="local")
+        await mesh.stop(pod)
+    await mesh.command("node retire pod")
+    assert await wait_for_sums(mesh, office, 1, None) == [3 if has_sent_all else "tainted"]
 
 
 async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_mesh: SimulatedMesh) -> None:

@@ -27,7 +27,7 @@ COUNTS = route("edge", "line", "counts", schema=Schema.int(), retention="7d")
 @pytest.fixture(autouse=True)
 def only_written_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes add no reports to those of `write`."""
-    monkeypatch.setattr(ProgressReporter, "report_if_due", lambda _: False)
+    monkeypatch.setattr(ProgressReporter, "report_if_due", lambda *_: False)
     monkeypatch.setattr(Announcements, "_producers", lambda _: [])
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import time
 from datetime import UTC, datetime
@@ -31,7 +32,7 @@ RESULTS = mf.route("office/tank/results", int, retention="60d")
 
 async def start_office(mesh: SimulatedMesh, stages: Any) -> mf.Node:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        stages(node.pipe(FLEET)).into(RESULTS)
+        stages(node.pipe(FLEET)).into(RESULTS, name="results")
 
     return await mesh.start(office_app)
 
@@ -92,6 +93,20 @@ async def test_an_alarm_is_on_time_for_each_kind_of_writer(
     await mesh.advance(18)
     alarms = {event.value: "STATE_EARLY" in event.taints for event in await office.history(RESULTS)}
     assert alarms == ({} if max_age == "unbounded" else dict.fromkeys((1, 2, 3), max_age is None))
+
+
+async def test_the_reports_of_a_busy_writer_need_no_entries_of_their_own(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    edge, office = await simulated_mesh.start("edge", "office")
+    await edge.share(LITRES).ready()
+    for pause_s in [1.03] * 7 + [0.97] * 7:
+        await simulated_mesh.advance(pause_s)
+        await edge.publish(LITRES, 1, time=time.time_ns(), until="broker")
+    batches = await read(office, ReaderOffset(), LITRES, own=False)
+    reports = {batch.seq for batch in batches if batch.is_progress}
+    assert len(reports) >= 2
+    assert reports <= {batch.seq for batch in batches if batch.count}
 
 
 async def test_a_source_reports_only_while_it_is_connected(
@@ -298,6 +313,34 @@ async def test_a_large_step_is_a_gap_where_its_events_belong(
     gaps = await stated_gaps(office)
     assert any(gap.since_ns <= measured_ns <= gap.until_ns for gap in gaps) == (fault != "downtime")
     assert not any(gap.since_ns <= earlier.time <= gap.until_ns for gap in gaps)
+
+
+@pytest.mark.parametrize("fault", ["refill", "outage", "outage with a restart"])
+async def test_a_clock_that_was_ahead_makes_no_reading_late_once_its_times_have_passed(
+    simulated_mesh: SimulatedMesh, fault: str
+) -> None:
+    mesh = simulated_mesh
+    office = await start_office(mesh, lambda pipe: pipe.window(width="10s", aggregate=mf.sum_()))
+    edge = await mesh.start("edge")
+    await edge.publish(LITRES, 1, until="broker")
+    with contextlib.nullcontext() if fault == "refill" else mesh.disconnect("edge"):
+        with mesh.set_clock("edge", "+1h"):
+            await edge.publish(LITRES, 8)
+            await mesh.advance(10)
+            if "restart" in fault:
+                mesh.kill(edge)
+        edge = mesh.node("edge") or await mesh.start("edge")
+        for litres in (2, 4):
+            await edge.publish(LITRES, litres)
+            await mesh.advance(10)
+        await mesh.skip("2h")
+    if fault == "refill":
+        mesh.wipe_broker()
+        await mesh.advance(20)
+        await mesh.command("consumer seek results --to first --yes")
+    await mesh.skip("10m")
+    await mesh.advance(20)
+    assert [litres for litres, _ in await finals(office)] == [1, 2, 4, 8]
 
 
 @pytest.mark.parametrize("end", ["stopped", "killed", "may be offline"])

@@ -21,6 +21,7 @@ pub(crate) struct SpareTick {
     /// It refers to no other object, so the garbage collector need not see it.
     tick: Option<Py<TickBase>>,
     results: Vec<Emit>,
+    has_used_state: bool,
 }
 
 /// The most results that `SpareTick` keeps room for.
@@ -48,6 +49,9 @@ impl GraphBase {
             self.note(py, id, Err(error), interrupted);
         }
         let mut state = self.state();
+        if take(&mut spare.has_used_state) {
+            state.engine.note_actor_state(id);
+        }
         state.engine.resume_tick(id, inputs, &mut spare.results);
         spare.results.shrink_to(SPARE_RESULTS_MAX);
         state.spare_tick = spare;
@@ -106,6 +110,7 @@ fn run(
     }
     drop(fields);
     if let Some(memory) = memory {
+        spare.has_used_state = true;
         step.get().set_memory(memory);
     }
     Ok(())

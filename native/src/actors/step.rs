@@ -142,6 +142,9 @@ impl StepBase {
     ) -> PyResult<bool> {
         self.with_state(py, |state, id, now| {
             let (free, engine) = (state.owner == 0, &mut state.engine);
+            if memory.is_some() {
+                engine.note_actor_state(id);
+            }
             if lease == 0 {
                 for result in results.drain(..) {
                     engine.send(id, 0, result);
@@ -332,6 +335,9 @@ impl StepBase {
             .collect();
         self.change(py, |engine, id, _| {
             for (lease, results, memory) in &mut parts {
+                if memory.is_some() {
+                    engine.note_actor_state(id);
+                }
                 if engine.complete(id, *lease, results, false)
                     && let Some(memory) = memory
                 {

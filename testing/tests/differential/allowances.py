@@ -39,13 +39,15 @@ def affected(plan: Plan, stages: Sequence[Stage], spans: Iterable[Span]) -> list
     """Return the results that can depend on some readings."""
     reach_s = sum(map(delay_s, stages)) + 1
     is_bounded = all(stage.kind in _BOUNDED and stage.aggregate not in METERS for stage in stages)
+    # The empty windows of a missing reading count only in the stages after them.
+    empty_s = sum(stage.expire_s for stage in stages[:-1] if stage.is_outer)
     # One state has all open buckets of a key.
     before_s = inf if any(stage.kind == "buckets" for stage in stages) else reach_s
     return [
         Span(
             None if is_shared(plan, stages) else device,
             since_s - before_s,
-            until_s + reach_s if is_bounded else inf,
+            until_s + reach_s + empty_s if is_bounded else inf,
         )
         for device, since_s, until_s in spans
     ]
@@ -101,6 +103,9 @@ def gaps(plan: Plan) -> Iterator[Span]:
         elif step.what in ("lose", "retire", "replace", "restore"):
             images = (own.at_s for own in plan.frame if isinstance(own, Fault) and own.what == "image")
             since_s = _proven_s(plan, step.who, next(images, step.at_s))
+            if step.what == "restore" and any(stage.kind == "lookup" for stage in plan.stages):
+                # The device may also have lost versions of its table, whose age is unbounded.
+                yield Span(step.who, 0, inf)
             yield Span(None if plan.layout == "source" else step.who, since_s, step.at_s + plan.slack_s)
 
 

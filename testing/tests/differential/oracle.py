@@ -30,7 +30,7 @@ class Row(NamedTuple):
 @dataclass(frozen=True)
 class Stage:
     kind: str
-    #: the width, gap, interval or expiry in seconds, or the size of a count window
+    #: the width, gap, interval or expiry in seconds, or the size of a count window or of `take`
     span: int = 0
     slide_s: int = 0
     aggregate: str = ""
@@ -68,6 +68,9 @@ METERS: Final = ("increase", "time_weighted_mean")
 NO_MATCH: Final = 7
 #: The value for which the stage `check` raises an exception. The device has recorded it, so it counts here.
 INVALID: Final = 99
+#: The limits of `hysteresis`.
+LOW: Final = 2
+HIGH: Final = 5
 
 
 def tariff(key: str | None) -> float:
@@ -235,6 +238,12 @@ def _changes(_: Stage, rows: list[Row]) -> Iterator[Row]:
     return (row for place, row in enumerate(rows) if not place or row.value != rows[place - 1].value)
 
 
+def _alarms(stage: Stage, rows: list[Row]) -> Iterator[Row]:
+    """Yield the changes of whether the last value outside the limits was high."""
+    outside = [row for place, row in enumerate(rows) if not (place and LOW < row.value < HIGH)]
+    return _changes(stage, [row._replace(value=float(row.value >= HIGH)) for row in outside])
+
+
 def _periods(stage: Stage, rows: list[Row]) -> list[list[Row]]:
     """Split rows into periods that each begin with a row."""
     periods: list[list[Row]] = []
@@ -258,6 +267,8 @@ _KEYED: Final[dict[str, Callable[[Stage, list[Row]], Iterable[Row]]]] = {
     "sorted_tours": _in_time_order(_tours),
     "count_window": _expiring(_last_values),
     "distinct": _expiring(_changes),
+    "hysteresis": _expiring(_alarms),
+    "take": _expiring(lambda stage, rows: rows[: stage.span]),
     "debounce": lambda stage, rows: (run[-1] for run in _runs(rows, stage.span_ns)),
     "throttle": lambda stage, rows: (period[0] for period in _periods(stage, rows)),
     "coalesce_latest": lambda stage, rows: (period[-1] for period in _periods(stage, rows)),

@@ -108,24 +108,19 @@ class Outcome:
             self._due(_row(event) for event in events if taint in event.taints and not event.provisional)
             for taint in (_PARTIAL, _EARLY)
         )
-        # Which events these stages choose after a gap is a matter of sampling.
-        is_sampled = any(stage.kind in ("throttle", "coalesce_latest") for stage in stages)
-        exempt = late + gaps * is_sampled + affected(plan, stages, never_announced(plan))
+        exempt = late + affected(plan, stages, never_announced(plan))
         last = {(event.producer, event.result_id): event for event in events if event.result_id is not None}
         marked = {row[:3] for row in partial}
-        has_empty = any(stage.is_outer and stage.kind != "join" for stage in stages)
 
         def is_exact(row: Row) -> bool:
             return not self._is_in(exempt, row) and not may_be_too_early(plan, stages, _device(row))
 
         def is_unexplained(row: Row) -> bool:
-            is_empty = has_empty and self._is_in([gap._replace(until_s=inf) for gap in gaps], row)
-            return not (
-                is_empty or row[:3] in marked or any(_covers(gap, row) for gap in self.gaps.get(name, ()))
-            )
+            return not (row[:3] in marked or any(_covers(gap, row) for gap in self.gaps.get(name, ())))
 
-        # An update with another value gets another key, and nothing withdraws the result that it was part of.
+        # A provisional result has no final one if all its input has moved to another key.
         is_moving = len(stages) > 2 and stages[-3].kind in TIME_WINDOWS and stages[-2].by == "parity"
+        windows = {row[:3] for row in expected if is_exact(row) and is_unexplained(row)}
         wrong = self.final(name) - partial - expected
         is_last = [stage.kind in TIMERS for stage in stages] == [False] * (len(stages) - 1) + [True]
         return {
@@ -137,7 +132,9 @@ class Outcome:
             "tainted outside a gap": [row for row in partial if not self._is_in(gaps + late, row)],
             "early": [row for row in early if not may_be_early(plan, stages, _device(row))],
             "still provisional": [
-                *self._due(_row(event) for event in last.values() if event.provisional and not is_moving)
+                row
+                for row in self._due(_row(event) for event in last.values() if event.provisional)
+                if row[:3] in windows or not is_moving
             ],
             "overdue": [row for row, (at_s, due) in self.timed().items() if at_s > due]
             if name == PROMPT

@@ -16,9 +16,9 @@ _SORTING: Final = (*TIME_WINDOWS, "session", "buckets")
 #: The stages that sort their input by time, and then depend on the order of equal times.
 _SORTED: Final = ("sorted_scan", "sorted_tours")
 #: The stages that depend on the order of their input, and those that also need its times to be ascending.
-_BY_ORDER: Final = ("scan", "count_window", "distinct")
+BY_ORDER: Final = ("scan", "count_window", "distinct", "hysteresis", "take")
 _BY_TIME: Final = ("expiring_scan", "tours", "debounce", "throttle", "sample", "coalesce_latest")
-KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *_BY_ORDER, *_BY_TIME)
+KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *BY_ORDER, *_BY_TIME)
 #: The stages that can fire early.
 TIMERS: Final = ("session", "buckets", "tours", "sorted_tours", "debounce", "sample", "coalesce_latest")
 #: The stages for which gateway files have a template.
@@ -55,7 +55,7 @@ class Stream:
         return (
             self.can_join
             if kind in ("join", "lookup")
-            else self.has_order or kind not in (*_BY_ORDER, *_SORTED)
+            else self.has_order or kind not in (*BY_ORDER, *_SORTED)
         )
 
     def after(self, stage: Stage) -> Stream:
@@ -93,7 +93,7 @@ def _draw_stage(dice: Random, kind: str, stream: Stream) -> Stage:
     if kind == "key_by":
         keys = ["all", *["key"] * stream.has_keys, *["device", "parity"] * stream.has_devices]
         return replace(stage, by=dice.choice(keys))
-    if kind not in ("map", "filter", "scan", "sorted_scan", "distinct", "calendar", "lookup"):
+    if kind not in ("map", "filter", "scan", "sorted_scan", "distinct", "hysteresis", "calendar", "lookup"):
         stage = replace(stage, span=dice.choice((2, 3, 5, 10)))
     if kind in (*TIME_WINDOWS, "session", "count_window"):
         stage = replace(stage, aggregate=dice.choice(("sum", *AGGREGATES)))
@@ -101,7 +101,11 @@ def _draw_stage(dice: Random, kind: str, stream: Stream) -> Stage:
         stage = replace(stage, slide_s=stage.span, span=stage.span * dice.choice((2, 3)))
     if kind in ("tumbling", "hopping"):
         stage = _draw_memory(dice, stage, stream)
-    if kind in ("distinct", "count_window") and stage.in_python and stream.allows("expiring_scan"):
+    if (
+        kind in ("distinct", "count_window", "hysteresis", "take")
+        and stage.in_python
+        and stream.allows("expiring_scan")
+    ):
         stage = replace(stage, expire_s=3)
     if kind == "join":
         stage = replace(stage, is_outer=dice.random() < 0.5)

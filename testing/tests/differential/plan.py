@@ -14,7 +14,7 @@ from random import Random
 from typing import Final, Literal, NamedTuple
 
 from testing.tests.differential.oracle import INVALID, METERS, SECOND, Stage, tariff
-from testing.tests.differential.pipelines import KINDS, TEMPLATES, Stream, delay_s, draw_stages
+from testing.tests.differential.pipelines import BY_ORDER, KINDS, TEMPLATES, Stream, delay_s, draw_stages
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
@@ -346,7 +346,10 @@ class _Draw:
             stages.insert(dice.randrange(len(stages) + 1), bug)
             # These results are earlier than the events that they depend on.
             ahead_s = sum(s.span for s in stages if s.kind in ("debounce", "sample", "coalesce_latest"))
-            yield Rewind(at_s, number, tuple(stages), None if dice.random() < 0.3 else wrong_s - ahead_s)
+            # So are these, by any time, if a later event has arrived first.
+            is_unordered = self.disorder_s or "wrong date" in self.clocks.values()
+            needs_all = dice.random() < 0.3 or (is_unordered and any(s.kind in BY_ORDER for s in stages))
+            yield Rewind(at_s, number, tuple(stages), None if needs_all else wrong_s - ahead_s)
 
     def _consumers(self, stages: list[Stage]) -> tuple[Consumer, ...]:
         groups = [stages[:1]]

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import meshfold as mf
 from meshfold.core import KeyState, Pipeline, event_time, if_else, increase, time_weighted_mean
-from testing.tests.differential.oracle import AGGREGATES, INVALID, NO_MATCH, Stage, whole
+from testing.tests.differential.oracle import AGGREGATES, HIGH, INVALID, LOW, NO_MATCH, Stage, whole
 from testing.tests.differential.pipelines import TIME_WINDOWS
 from testing.tests.differential.plan import UNDECLARED, Plan
 
@@ -120,6 +120,10 @@ def _other(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[Any, Any]:
             pipe = pipe.filter((event_time < stage.span_ns) | (mf.value % 2 == 0))
         case "distinct":
             pipe = pipe.distinct(**_time_options(stage))
+        case "hysteresis":
+            pipe = pipe.hysteresis(LOW, HIGH, **_time_options(stage)).map(float)
+        case "take":
+            pipe = pipe.take(stage.span, **_time_options(stage))
         case "scan" | "sorted_scan":
             options = _time_options(stage)
             pipe = pipe.scan(_add, 0.0, **options) if stage.in_python else pipe.scan(mf.sum_(), **options)

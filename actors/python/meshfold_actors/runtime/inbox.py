@@ -35,6 +35,7 @@ class _Shape(NamedTuple):
     direct: bool
     stored: bool
     parallel: bool
+    remembers: bool
     function: str
 
 
@@ -59,6 +60,7 @@ def describe_inbox(name: str, member: Member, routes: Mapping[str, Route[Any]], 
         not step.queued,
         step.stored,
         step.concurrent,
+        step.memory.state is not None or bool(step.memory.pools),
         step.__qualname__,
     )
     # Stores compare this digest, so its form must not change.
@@ -78,7 +80,10 @@ def _fields(shape: _Shape, digest: str) -> str:
         "tick": tick if count else None,
         "inputs": digest,
         "outputs": [f"{own} {schema.hex()}" for own, schema in shape.outputs],
-        **{name: getattr(shape, name) or None for name in ("taints", "direct", "stored", "parallel")},
+        **{
+            name: getattr(shape, name) or None
+            for name in ("taints", "direct", "stored", "parallel", "remembers")
+        },
     }
     spec = {
         "label": "actor",

@@ -410,7 +410,9 @@ class _KeyedFilter(Fold):
 
     def behind(self, values: Pipeline[Any]) -> Pipeline[Any]:
         return values.stage(
-            Stage("with_key"), computed("filter", self, "filter"), computed("map", field(1), "map")
+            Stage("with_key", {"filters": True}),
+            computed("filter", self, "filter"),
+            computed("map", field(1), "map"),
         )
 
 

@@ -305,7 +305,7 @@ class Address:
         """SHA-256 of the full form, 32 bytes."""
         return hashlib.sha256(self.text.encode()).digest()
 
-    @property
+    @cached_property
     def tag(self) -> bytes:
         """The first 8 bytes of `digest`. They identify the route in frames and event ids."""
         return self.digest[:8]

@@ -128,8 +128,8 @@ pub(in crate::operator) struct Clock {
     pub(in crate::operator) lookback: i64,
     /// Whether the clock of a writer can make its keys due. See `early.rs`.
     pub(in crate::operator) fires_early: bool,
-    /// Whether a function sets its timers.
-    pub(in crate::operator) has_timers: bool,
+    /// For how long after the results of an item it may cause further ones, such as timers and empty windows, ns.
+    pub(in crate::operator) horizon: i64,
     /// Whether its results are the same however long it waits, so that a key can wait for unread writers in a replay.
     pub(in crate::operator) waits_for_unread: bool,
 }
@@ -166,7 +166,7 @@ impl Clock {
             lookback: LOOKBACK_DEFAULT,
             fires_early: settings.early,
             waits_for_unread: false,
-            has_timers: false,
+            horizon: 0,
             passes: settings.pass_every.map(|ns| Beat::exactly(ns, 0)),
         })
     }

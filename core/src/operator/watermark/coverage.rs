@@ -15,8 +15,8 @@ use crate::origin::{ANY_SOURCE, WriterId};
 use crate::progress::News;
 use crate::registry::STATE_PARTIAL;
 
-/// A timer is taken to follow its item by up to this, or twice as much as any has, ns.
-const TIMER_DELAY_MIN: i64 = 60 * super::SECOND;
+/// Gaps are extended in steps of this length, so that accepting them has an effect, ns.
+const EXTENSION: i64 = 600 * super::SECOND;
 
 /// Returns the first and the last time of the results that may be missing if items between two times are.
 pub(in crate::operator) type Widen = Box<dyn Fn(i64, i64) -> (i64, i64) + Send>;
@@ -52,6 +52,10 @@ impl Watermarks {
     }
 
     fn has_gap(&self, key: &Key, which: impl Fn(&Gap) -> bool) -> bool {
+        self.first_gap(key, which).is_some()
+    }
+
+    fn first_gap(&self, key: &Key, which: impl Fn(&Gap) -> bool) -> Option<i64> {
         let known = self.keys.get(key).map(|entry| &entry.state);
         let mut writers: Vec<_> = (known.iter().flat_map(|it| &it.sources))
             .map(WriterId::hash)
@@ -68,7 +72,11 @@ impl Watermarks {
         let applies = |gap: &Gap| {
             !(has_one_writer && gap.cause == Cause::Behind && gap.scope == Scope::Writer)
         };
-        (self.gaps.find(source)).any(|(_, gap)| which(gap) && applies(gap))
+        let found = self
+            .gaps
+            .find(source)
+            .filter(|(_, gap)| which(gap) && applies(gap));
+        found.map(|(_, gap)| gap.since).min()
     }
 
     /// Record that this stage has lost items of a key, or has stopped waiting for them.
@@ -266,21 +274,21 @@ impl Watermarks {
     }
 
     fn pass_gap(&self, writer: WriterId, gap: &Gap, out: &mut Out) {
+        let passed = self.gap_in_results(gap);
+        if passed.since <= passed.until || gap.is_filled {
+            self.tell(writer.origin(0), News::Gap(passed), out);
+        }
+        self.pass_extension(writer, gap, UNKNOWN, out);
+    }
+
+    /// Return a gap with the keys and times of the results that the missing items would have been part of.
+    fn gap_in_results(&self, gap: &Gap) -> Gap {
         let mut gap = gap.clone();
         if self.state.has_shared_keys && gap.scope == Scope::Writer {
             // Their results have the merged origin.
             gap.scope = Scope::All;
         }
-        let (since, mut until) = (self.widen)(gap.since.max(TIMES.0), gap.until.min(TIMES.1));
-        if self.clock.has_timers && gap.cause != Cause::BeforeStart {
-            // A missing item would have set a timer.
-            until = until.saturating_add(
-                self.state
-                    .timer_delay
-                    .saturating_mul(2)
-                    .max(TIMER_DELAY_MIN),
-            );
-        }
+        let (since, until) = (self.widen)(gap.since.max(TIMES.0), gap.until.min(TIMES.1));
         gap.since = since.max(TIMES.0);
         gap.until = if gap.is_open() {
             NOTHING
@@ -288,9 +296,71 @@ impl Watermarks {
             until.min(TIMES.1)
         };
         gap.id ^= self.stage;
-        if gap.since <= gap.until || gap.is_filled {
+        gap
+    }
+
+    /// Whether a gap affects results after its end. A state begins with its consumer, so it lacks nothing from before that.
+    fn lasts(&self, gap: &Gap) -> bool {
+        gap.cause != Cause::BeforeStart && gap.until > self.state.accepted_until
+    }
+
+    /// Pass on the gap of the results within `Clock::horizon` after a gap, unless that ends at or before `told`.
+    fn pass_extension(&self, writer: WriterId, gap: &Gap, told: i64, out: &mut Out) {
+        if self.clock.horizon == 0 || !(gap.is_filled || (self.lasts(gap) && !gap.is_open())) {
+            return;
+        }
+        let mut gap = self.gap_in_results(gap);
+        let end = gap.until.saturating_add(self.clock.horizon).min(TIMES.1);
+        (gap.id, gap.cause) = (mix(gap.id), Cause::Tainted);
+        (gap.since, gap.until) = (gap.until.min(TIMES.1), end.min(self.state.extended_until));
+        if end > told && (gap.since < gap.until || gap.is_filled) {
             self.tell(writer.origin(0), News::Gap(gap), out);
         }
+    }
+
+    /// Keep the gaps within `Clock::horizon` ahead of the results and the progress. Call it before passing any on.
+    #[inline]
+    pub(in crate::operator) fn extend_gaps(&mut self, out: &mut Out) {
+        if self.clock.horizon == 0 || self.gaps.is_empty() {
+            return;
+        }
+        let (told, reached) = (
+            self.state.extended_until,
+            self.state.inputs[0].newest.max(self.now),
+        );
+        if reached >= told {
+            self.state.extended_until = reached.saturating_add(EXTENSION);
+            for (writer, gap) in self.gaps.of(..) {
+                self.pass_extension(writer, gap, told, out);
+            }
+        }
+    }
+
+    /// Return the start of the earliest gap of a key from `first` to `last` that affects the results after it.
+    pub(in crate::operator) fn lasting_gap(&self, key: &Key, first: i64, last: i64) -> Option<i64> {
+        if self.gaps.is_empty() {
+            return None;
+        }
+        self.first_gap(key, |gap| self.lasts(gap) && gap.overlaps(first, last))
+    }
+
+    /// Pass on that results of a key may be missing because of an earlier gap. It replaces a gap with the same start.
+    #[cold]
+    pub(in crate::operator) fn omit_results(
+        &self,
+        key: &Key,
+        since: i64,
+        until: i64,
+        out: &mut Out,
+    ) {
+        let known = self.keys.get(key).and_then(|it| it.state.sources.last());
+        let mut gap = Gap::at(Cause::Tainted, key, since);
+        (gap.id, gap.until) = (mix(gap.id ^ self.stage), until.min(TIMES.1));
+        self.tell(
+            known.copied().unwrap_or_default().origin(0),
+            News::Gap(gap),
+            out,
+        );
     }
 
     /// Pass the gaps of the writers of a key on as gaps of that key, because its results no longer name those writers.
@@ -351,6 +421,7 @@ impl Watermarks {
         let origins = origins.filter(|it| it.indexed.is_some() || it.is_behind);
         let least = origins.map(|it| it.watermark).chain(due).min();
         let reach = self.clock.lookback.saturating_add(self.clock.grace);
+        let reach = reach.saturating_add(self.clock.horizon);
         let passed = least.unwrap_or(UNKNOWN).saturating_sub(reach);
         self.gaps.forget(passed);
         self.producer_gaps.forget(passed);

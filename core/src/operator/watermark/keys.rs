@@ -110,7 +110,7 @@ impl Watermarks {
         }
         if floor != UNKNOWN {
             // The later stages have had results of this key, and would not wait for the new writer.
-            self.pass_writer(key, number, out);
+            self.pass_writer(key, floor, number, out);
         }
         if let Some((due, _)) = due {
             self.place(key, due);

@@ -271,6 +271,12 @@ impl Watermarks {
     /// Record that an origin has reached a time.
     #[inline]
     pub(super) fn reach(&mut self, number: u64, mut time: i64, is_ahead: bool, out: &mut Out) {
+        if self.now < self.state.limits_end_at
+            && let Some(known) = self.origins.get(&number)
+            && self.was_ahead((known.port, known.id.writer()), time)
+        {
+            return;
+        }
         let Some(known) = self.origins.get_mut(&number) else {
             return;
         };

@@ -246,11 +246,11 @@ impl Watermarks {
             && self.overdue(self.now.saturating_add(WAIT_MAX)).is_none()
     }
 
-    /// Say that an origin writes a key.
-    pub(super) fn pass_writer(&mut self, key: &Key, number: u64, out: &mut Out) {
+    /// Say that an origin writes a key, whose results up to `after` are final.
+    pub(super) fn pass_writer(&mut self, key: &Key, after: i64, number: u64, out: &mut Out) {
         self.pass_origin(number, out);
         if let Some(id) = self.output_of(number) {
-            self.tell(id, News::Writes(key.clone()), out);
+            self.tell(id, News::Writes(key.clone(), after), out);
         }
     }
 

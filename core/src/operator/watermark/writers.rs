@@ -27,7 +27,8 @@ const HOUR: i64 = DAY / 24;
 /// An input and a writer on it.
 pub(super) type Writer = (usize, WriterId);
 
-/// What is known of a writer. `wait`, `stored_until` and `backlog` of the source 0 apply to all sources of its producer.
+/// What is known of a writer. `wait`, `stored_until`, `written_before` and `backlog` of the source 0 apply to all sources
+/// of its producer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct WriterTime {
     /// The minute of storage in which it was last heard.
@@ -36,6 +37,8 @@ pub(super) struct WriterTime {
     wait: (i64, i64),
     /// See `News::Stored`.
     stored_until: i64,
+    /// See `News::WrittenBefore`, with the time of storage at which it ends if the producer does not end it.
+    written_before: Option<(i64, i64)>,
     /// See `News::Backlog`.
     pub(super) backlog: Option<i64>,
     /// Its last `News::Clock`.
@@ -143,9 +146,25 @@ impl Watermarks {
                     self.tell(own.1.origin(0), News::Stopped, out);
                 }
             }
+            News::WrittenBefore(limit) => {
+                let ends_at = out.storage_time().saturating_add(HOUR);
+                self.state.limits_end_at = self.state.limits_end_at.max(ends_at);
+                if let Some(known) = self.writer(writer, out) {
+                    known.written_before = limit.map(|limit| (limit, ends_at));
+                }
+                self.tell(writer.1.origin(0), news, out);
+            }
             News::Missing(is_missing) => self.pause(writer, is_missing, out),
             _ => {}
         }
+    }
+
+    /// Whether a time is from a clock that was ahead, and has been corrected since.
+    #[cold]
+    pub(super) fn was_ahead(&self, (port, writer): Writer, time: i64) -> bool {
+        let known = self.writers.get(&(port, writer.with_source(0)));
+        (known.and_then(|known| known.written_before))
+            .is_some_and(|(limit, ends_at)| time > limit && self.now < ends_at)
     }
 
     fn take_clock(&mut self, writer: Writer, time: i64, mut max_age: MaxAge, out: &mut Out) {
@@ -153,6 +172,9 @@ impl Watermarks {
             max_age = max_age.without_promise();
         }
         self.hear(writer, out);
+        if self.now < self.state.limits_end_at && self.was_ahead(writer, time) {
+            return;
+        }
         let known = self.writers.get_mut(&writer);
         let Some(known) = known.filter(|known| !known.is_paused) else {
             return;

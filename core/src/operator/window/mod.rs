@@ -115,6 +115,7 @@ pub(super) fn time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         Memory {
             has_empty: given.empty,
             expire,
+            is_default: given.empty && given.expire.is_none(),
         },
     )))
 }
@@ -157,6 +158,7 @@ pub(super) fn session(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         Memory {
             has_empty: false,
             expire: given.expire,
+            is_default: false,
         },
     )))
 }

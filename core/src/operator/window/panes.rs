@@ -107,6 +107,10 @@ impl<S: Shape> Windowed<S> {
             let end = frame.end_after(0).unwrap_or(0);
             clock.lookback = end.saturating_sub(frame.begin(end)).saturating_mul(2);
         }
+        match memory.expire.filter(|_| memory.has_empty) {
+            Some(ns) if memory.is_default => clock.lookback = clock.lookback.saturating_add(ns),
+            expire => clock.horizon = expire.unwrap_or(0),
+        }
         let mut watermarks = Watermarks::new(clock);
         watermarks.widen = Box::new(move |since, until| match &frame {
             Some(frame) => frame.ends_between(since, until),
@@ -271,6 +275,7 @@ impl<S: Shape> Windowed<S> {
     /// Emit the results that are due, sorted by time and key, and pass the progress on.
     #[inline]
     fn sweep(&mut self, now: i64, out: &mut Out) {
+        self.watermarks.extend_gaps(out);
         while let Some((key, due)) = self.watermarks.take_due() {
             let closed = due.saturating_sub(self.watermarks.clock.grace);
             if !self.finalize_next(&key, closed, None, now, out) {
@@ -346,6 +351,9 @@ impl<S: Shape> Windowed<S> {
             return false;
         };
         let (number, before) = (open.number, self.before(open, pane));
+        if self.memory.is_default {
+            self.omit_empty_windows(key, open, pane, out);
+        }
         let gap_taints = self.gap_taints(key, open, pane);
         let mut summary = self.summary(number, pane, forced.is_some());
         let known =
@@ -480,6 +488,10 @@ impl<S: Shape> Operator for Windowed<S> {
 
     fn beat_of(&self, port: usize) -> Option<Beat> {
         self.watermarks.clock.beat_of(port)
+    }
+
+    fn accept_gaps(&mut self, until: i64) {
+        self.watermarks.state.accepted_until = until;
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {

@@ -35,6 +35,9 @@ class SourceRepeats:
         #: the last message, and how many of its readings have preceded the last one
         self._position: tuple[str, int] | None = None
         self._index = 0
+        #: how many readings were stored, and their files or partitions. The stored events bound both
+        self._repeats = 0
+        self._recognized: set[str] = set()
         #: that of the last reading, or nothing
         self.digest = b""
 
@@ -89,13 +92,21 @@ class SourceRepeats:
         if stored is None:
             is_doubtful = self._is_replaying if time_ns is None else time_ns <= self._until_ns
         elif self.digest and stored.has_offset(self.digest):
+            self._repeats += 1
+            if reading.position is not None:
+                self._recognized.add(reading.position[0])
             # Without times, a later file can look like an earlier one.
             if time_ns is not None or reading.id is not None or self._is_replaying:
                 return True
             is_doubtful = True
         elif time_ns is None:
+            # The stored events that were not read again may be from this file, under another name.
+            is_identified = reading.id is not None or (
+                reading.position is not None
+                and (reading.position[0] in self._recognized or self._repeats >= stored.count)
+            )
             is_doubtful = (
-                self._is_replaying and (stored.unknown_until_ns if self.digest else stored.newest_ns) >= 0
+                self._is_replaying and (stored.unknown_until_ns if is_identified else stored.newest_ns) >= 0
             )
         else:
             is_doubtful = (

@@ -20,7 +20,7 @@ __all__ = ("GapRecords",)
 #: Beyond so many records, the older half is merged by cause.
 RECORDS_MAX: Final = 256
 #: What precedes a start is no fault, and a tainted result has another gap as its cause.
-_UNREPORTED: Final = ("before_start", "expired", "tainted")
+_UNREPORTED: Final = ("before_start", "tainted")
 #: Results have become final during such a gap, so they still lack the events that have filled it.
 _GIVEN_UP: Final = ("offline", "behind")
 

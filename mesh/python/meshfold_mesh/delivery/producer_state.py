@@ -39,3 +39,7 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     replayed_ns: int | None = None
     #: when it was retired, while the reader waits for its own node to continue it
     retired_ns: int = 0
+    #: the events of all its runs, according to its position
+    events: int = 0
+    #: whether it has continued from an earlier position, and has not yet checked for a restore
+    may_repeat: bool = False

@@ -166,6 +166,8 @@ class DurableLog:
         self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
         self.groups = ProducerGroups(trust.book, voters)
         self.supersessions = KnownSupersessions()
+        #: the addresses of the routes on which this run uses `Node.append`
+        self.appended: set[str] = set()
         #: The last entries that `append` has stored.
         self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
         self.opener = StoredFrameOpener(
@@ -233,7 +235,8 @@ class DurableLog:
         """
         await self._connection.wait_for_login()
         await self._rule.declare_keys(route)
-        return await self._declare(_declaration_of(route, delivery, retention, token, must_match=must_match))
+        query = _declaration_of(route, delivery, retention, token, must_match=must_match)
+        return await self._declare(structs.replace(query, appends=route.address in self.appended))
 
     async def dry_run(self, route: Route[Any], delivery: str, retention: Retention) -> None:
         """Raise the error that `declare` would raise, and change nothing."""

@@ -90,10 +90,13 @@ _ANNOUNCEMENT: Final = 3
 RETIREMENT_SEQ: Final = 4
 #: That of one with gaps, so that a history need not open the others.
 _WITH_GAPS: Final = 5
-#: The bits that hold the length of the producer id, and those that announce the two parts of a position.
+#: The bits that hold the length of the producer id, and those that announce the parts of a position.
 _ID_BITS: Final = 24
 _WITH_EVENT: Final = 32
 _WITH_TIME: Final = 64
+_WITH_EARLIER: Final = 4
+_UNCHECKED: Final = 2
+_EARLIER: Final = struct.Struct(">Q")
 _EVENT: Final = struct.Struct(">8sQ")
 _TIME: Final = struct.Struct(">q")
 
@@ -239,7 +242,10 @@ class EntryHeader(NamedTuple):
             if position.incarnation:
                 size |= _WITH_EVENT
                 fields += _EVENT.pack(position.incarnation, position.seq)
-            size |= _WITH_TIME
+            if position.earlier_events:
+                size |= _WITH_EARLIER
+                fields += _EARLIER.pack(position.earlier_events)
+            size |= _WITH_TIME | _UNCHECKED * position.is_unchecked
             fields += _TIME.pack(position.time_ns)
         return _ENVELOPE.pack(self.token, size) + fields + meta
 
@@ -252,7 +258,7 @@ class EntryHeader(NamedTuple):
         if len(section) < _ENVELOPE.size:
             raise FrameRejected("short", "a stored frame without its envelope")
         token, size = _ENVELOPE.unpack_from(section)
-        id_bytes = size & ~(_DESCRIBED | _WITH_OFFSETS | _WITH_EVENT | _WITH_TIME)
+        id_bytes = size & _ID_BITS
         if id_bytes not in (0, 16, 24):
             raise FrameRejected("format", "a producer id that has neither 16 nor 24 bytes")
         start = end = _ENVELOPE.size + id_bytes
@@ -267,13 +273,16 @@ class EntryHeader(NamedTuple):
             end = start + OFFSET_BYTES * int.from_bytes(section[end:start])
             offsets = section[start:end]
         event_at = end
-        end += bool(size & _WITH_EVENT) * _EVENT.size + bool(size & _WITH_TIME) * _TIME.size
+        earlier_at = end + bool(size & _WITH_EVENT) * _EVENT.size
+        end = earlier_at + bool(size & _WITH_EARLIER) * _EARLIER.size + bool(size & _WITH_TIME) * _TIME.size
         if end > len(section):
             raise FrameRejected("short", "the envelope of a stored frame is cut off")
         position = None
         if size & _WITH_TIME:
             incarnation, seq = _EVENT.unpack_from(section, event_at) if size & _WITH_EVENT else (b"", 0)
-            position = ProducerPosition(_TIME.unpack_from(section, end - _TIME.size)[0], incarnation, seq)
+            earlier = _EARLIER.unpack_from(section, earlier_at)[0] if size & _WITH_EARLIER else 0
+            (time_ns,) = _TIME.unpack_from(section, end - _TIME.size)
+            position = ProducerPosition(time_ns, incarnation, seq, earlier, bool(size & _UNCHECKED))
         return cls(token, producer_id, description, position, offsets), section[end:]
 
     def ids(self, header: Header) -> tuple[bytes, bytes]:

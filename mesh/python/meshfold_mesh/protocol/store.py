@@ -67,6 +67,7 @@ __all__ = (
     "IndexPart",
     "ListRoutes",
     "ListedRoute",
+    "LostRange",
     "NodeUsage",
     "Proof",
     "ProofQuery",
@@ -181,6 +182,8 @@ class DeclareRoute(ChangeRequest, frozen=True):
     large_schema_id: _Tag | None = None
     #: whether to leave an existing declaration as it is, even if the sender may change it
     must_match: bool = False
+    #: whether the sender uses `Node.append`
+    appends: bool = False
 
 
 class Quota(Record, frozen=True):
@@ -217,6 +220,8 @@ class DeclareResponse(Record, frozen=True):
     secrecy: str = ""
     #: the time of the newest row of this writer that has not expired, by its own clock
     last_row_ms: int = 0
+    #: `last_run` and `last_row_ms` before the first entry of that run
+    previous_run: tuple[int, int] = (0, 0)
 
     def admits(self, route: Route[Any]) -> bool:
         """Return whether the voters have admitted the schema and the secrecy of a route."""
@@ -326,6 +331,8 @@ class RouteState(Record, frozen=True):
     #: how many nodes have stored entries
     writers: Count = 0
     expired_writers: Annotated[list[ExpiredWriter], msgspec.Meta(max_length=EXPIRED_WRITERS_MAX)] = []
+    #: whether a writer has used `Node.append`
+    has_appenders: bool = False
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""
@@ -369,6 +376,17 @@ class RouteStateQuery(Record, frozen=True):
     site: RouteName = ""
     #: whether to include the `layout` of a route without placeholders
     layout: bool = False
+    #: whether to check the stream first, and include `lost_appends`
+    lost_appends: bool = False
+
+
+class LostRange(Record, frozen=True, array_like=True):
+    """The times between which a writer has stored events that the stream no longer has."""
+
+    route: str
+    writer: _Tag
+    since_ns: Count
+    until_ns: Count
 
 
 class RouteStateResponse(Record, frozen=True):
@@ -377,6 +395,10 @@ class RouteStateResponse(Record, frozen=True):
     state: RouteState | None
     #: the part of `expired_events` from before the rules sent the route to the query's `site`
     expired_before_link: Count = 0
+    #: the losses of the writers that have used `Node.append`
+    lost_appends: list[LostRange] = []
+    #: whether the matches of a route with placeholders have too many of those to be listed
+    has_more_losses: bool = False
 
 
 class SchemaQuery(Record, frozen=True):

@@ -5,9 +5,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Open, Pane, Shape, Summary, Windowed};
-use crate::operator::Item;
+use crate::operator::keyed::Key;
 use crate::operator::watermark::NOTHING;
 use crate::operator::window::content::Before;
+use crate::operator::{Item, Out};
 use crate::value::Value;
 
 /// What keys keep.
@@ -17,6 +18,8 @@ pub(in crate::operator::window) struct Memory {
     pub(in crate::operator::window) has_empty: bool,
     /// ns. None: for ever.
     pub(in crate::operator::window) expire: Option<i64>,
+    /// Whether that is the default for empty windows, which is too long to taint the roll-ups of all keys after a gap.
+    pub(in crate::operator::window) is_default: bool,
 }
 
 /// A key that has had a final result.
@@ -48,6 +51,32 @@ impl<S: Shape> Windowed<S> {
             opened: NOTHING,
         });
         empty.or(next)
+    }
+
+    /// Pass on a gap if missing items of a key would have had empty windows before or after this window.
+    pub(super) fn omit_empty_windows(&self, key: &Key, open: &Open, pane: Pane, out: &mut Out) {
+        let (Some(expire), Some(frame)) = (self.memory.expire, self.shape.frame()) else {
+            return;
+        };
+        let first = pane.start.saturating_sub(expire);
+        let gap_until = |last: i64| self.watermarks.lasting_gap(key, first, last);
+        match open.known.as_ref().filter(|known| pane.end <= known.until) {
+            None => {
+                if let Some(since) = gap_until(pane.start.saturating_sub(1)) {
+                    self.watermarks.omit_results(key, since, pane.end - 1, out);
+                }
+            }
+            Some(known) => {
+                if frame.end_after(pane.end) > Some(known.until) && gap_until(pane.end).is_some() {
+                    self.watermarks.omit_results(
+                        key,
+                        pane.end.saturating_add(1),
+                        pane.end.saturating_add(expire),
+                        out,
+                    );
+                }
+            }
+        }
     }
 
     /// Return the last numbers of a key before a window.

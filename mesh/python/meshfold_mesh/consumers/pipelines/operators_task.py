@@ -31,7 +31,14 @@ from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
 from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
 from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
-from meshfold_mesh.consumers.pipelines.task import Clearing, LostState, Task, TaskContext, TaskSpec
+from meshfold_mesh.consumers.pipelines.task import (
+    Clearing,
+    JoinedReports,
+    LostState,
+    Task,
+    TaskContext,
+    TaskSpec,
+)
 from meshfold_mesh.consumers.pipelines.task_actors import TaskActors
 from meshfold_mesh.log import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
@@ -400,14 +407,22 @@ class OperatorsTask(Task):
                 return port, events[: min(room or EVENTS_MAX, self._results_max)]
         return None
 
-    def take(self, route: Route[Any], events: list[Event[Any]], stored_ns: Sequence[int] = ()) -> int:
+    def take(
+        self,
+        route: Route[Any],
+        events: list[Event[Any]],
+        stored_ns: Sequence[int] = (),
+        reports: JoinedReports = (),
+    ) -> int:
         """Deliver events to the operators, in one step. See `StepAttempts`."""
         if self._context.clock.paused_s:
             return 0
         graph = self._graph
         room = room_for(graph, route) or (1 if self._makes_room() else len(events))
         deliver = self._actors.redelivery(events[0])
-        count = self._attempts.push("input", route, events[:room], deliver, stored_ns)
+        count = self._attempts.push(
+            "input", route, events[:room], deliver, stored_ns=stored_ns, reports=reports
+        )
         self._counters["read"] += count
         self.work()
         return count

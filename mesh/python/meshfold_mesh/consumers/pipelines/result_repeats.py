@@ -1,8 +1,9 @@
 """`ResultRepeats`: lets a pipeline without failover omit the results that `EarlierRuns` have stored.
 
 A repeat has the `result_id` of a stored final result. Any other result with the key and the time of a stored
-one is published with a taint and a gap. Local input may have been lost with the earlier disk, so the windows
-that reach back to it are tainted, unless they are repeats.
+one is published with a taint and a gap, and so is one whose key is new, because it may have been renamed.
+Local input may have been lost with the earlier disk, so the windows that reach back to it are tainted, unless
+they are repeats.
 """
 
 from __future__ import annotations
@@ -164,7 +165,10 @@ class ResultRepeats:
             if stored and event.result_id is not None and stored.has_result(event.full_key, event.result_id):
                 repeats.add(event.seq)
             elif not event.provisional and (
-                stored.may_have(event.full_key, event.time) if stored else event.time <= earlier.until_ns
+                stored.may_have(event.full_key, event.time)
+                or stored.may_have_renamed(event.full_key, event.time)
+                if stored
+                else event.time <= earlier.until_ns
             ):
                 doubtful.append(event.time)
         if doubtful:

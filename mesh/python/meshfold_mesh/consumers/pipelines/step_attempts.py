@@ -26,7 +26,7 @@ from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
 from meshfold_core.operators.savepoints import Savepoints, StepFailure, StepOutcome
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH
-from meshfold_mesh.consumers.pipelines.task import TaskContext
+from meshfold_mesh.consumers.pipelines.task import JoinedReports, TaskContext
 from meshfold_native import describe_key, push_events, take_result, wall_ns
 
 __all__ = ("DEFAULT_RETRY", "RESULT_PREFIX", "StepAttempts", "StepKind")
@@ -86,22 +86,33 @@ class StepAttempts:
         route: Route[Any],
         events: list[Event[Any]],
         deliver: Callable[[], object] | None = None,
+        *,
         stored_ns: Sequence[int] = (),
+        reports: JoinedReports = (),
     ) -> int:
         """Push events into the graph. Return how many leading events are done or have become dead letters.
 
         :param deliver: an alternative way to deliver a single event
         :param stored_ns: see `Task.take`
+        :param reports: likewise
         """
         context = self._context
         if len(events) > (limit := self._limits.get(kind, EVENTS_MAX)):
             events = events[:limit]
         refused: list[int] = []
-        outcome = self._attempt(
-            deliver or (lambda: refused.append(push_events(context.graph, route, events, stored_ns)))
-        )
         count = len(events)
-        if outcome.failures and any(refused) and count > 1:
+        reports = [report for report in reports if report[0] < count]
+
+        def push_all() -> None:
+            start = 0
+            for end, push_report in (*reports, (count, None)):
+                refused.append(push_events(context.graph, route, events[start:end], stored_ns[start:end]))
+                if push_report is not None:
+                    push_report()
+                start = end
+
+        outcome = self._attempt(deliver or push_all)
+        if outcome.failures and (reports or any(refused)) and count > 1:
             # It is not known how far the step has come.
             return self._narrow(kind, 1)
         first = events[0]
@@ -109,7 +120,7 @@ class StepAttempts:
             kind, outcome, max(1, count - outcome.skipped), count, f"the event {first.id}", lambda: first
         )
         if done and any(refused):
-            context.counters["refused"] += refused[0]
+            context.counters["refused"] += sum(refused)
         return done
 
     def send_results(self, most: int) -> int:

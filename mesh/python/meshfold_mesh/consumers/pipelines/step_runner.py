@@ -205,7 +205,9 @@ class StepRunner:
         if step.probe is not None:
             await commit()
         if step.in_thread:
-            await self._take_in_thread(events)
+            # Reports are delivered only in the event loop.
+            reports = self._inputs.joined_reports()
+            await self._take_in_thread(events[: reports[0][0]] if reports else events)
         else:
             await self._in_loop(partial(self._take_in_loop, events))
         return step.probe is not None
@@ -242,7 +244,7 @@ class StepRunner:
         graph.set_input_time(self._inputs.stored_ns)
         stored_ns = self._inputs.stored_times()
         begun_ns = SystemClock.wall_ns()
-        count = graph.task.take(events[0].route, events, stored_ns)
+        count = graph.task.take(events[0].route, events, stored_ns, self._inputs.joined_reports())
         if self._recorder.is_on and (count or graph.paused_s):
             self._record_waits(events[: max(1, count)], begun_ns)
         if stored_ns:

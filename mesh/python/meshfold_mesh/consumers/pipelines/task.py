@@ -25,6 +25,7 @@ from meshfold_mesh.protocol.supersessions import Limitation
 
 __all__ = (
     "Clearing",
+    "JoinedReports",
     "LostState",
     "Task",
     "TaskContext",
@@ -36,6 +37,8 @@ COMMIT_S: Final = 0.02
 
 #: What a task discards for a rewind: the state of its changed operators, of all, or also its dead letters.
 Clearing = Literal["changed", "state", "all"]
+#: The actions that deliver progress reports, each with the number of events that precede it in a step.
+JoinedReports = Sequence[tuple[int, Callable[[], None]]]
 
 
 class LostState(NamedTuple):
@@ -71,13 +74,20 @@ class Task(ABC):
         self.windows: list[ReaderWindow] = []
 
     @abstractmethod
-    def take(self, route: Route[Any], events: list[Event[Any]], stored_ns: Sequence[int] = ()) -> int:
+    def take(
+        self,
+        route: Route[Any],
+        events: list[Event[Any]],
+        stored_ns: Sequence[int] = (),
+        reports: JoinedReports = (),
+    ) -> int:
         """Process the next events of an input.
 
         Return how many leading events are done. The others are offered again.
 
         :param stored_ns: when each was stored, if they are from several batches. Only a task that
             `is_replayable` gets those, and they may then be from other matches of the input than `route`
+        :param reports: those between such batches. Each is done together with the event that follows it
         """
 
     def act(self, action: Callable[[], None]) -> bool:

@@ -16,7 +16,7 @@ import contextlib
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import repeat, takewhile
@@ -42,6 +42,7 @@ from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.stored_tables import StoredTables
 from meshfold_mesh.consumers.pipelines.superseded_inputs import SupersededInputs
+from meshfold_mesh.consumers.pipelines.task import JoinedReports
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.unread_inputs import UnreadInputs
 from meshfold_mesh.consumers.runner import RunContext
@@ -107,6 +108,16 @@ class CurrentBatch:
         items = self.items
         return items[0].events if items and len(items) == 1 and not items[0].unusable else []
 
+    @property
+    def plain_report(self) -> Callable[[], None] | None:
+        """The action that delivers it, if it is only a progress report of its producer."""
+        batch = self.batch
+        return (
+            self.items[0].action
+            if self.items and batch.is_progress and not batch.has_reader_reports
+            else None
+        )
+
 
 class TaskInputs(ABC):
     """The inputs of a task in one run. Close it with `aclose`."""
@@ -128,6 +139,7 @@ class TaskInputs(ABC):
         self._batches = deque[CurrentBatch]()
         #: those of the last work item, if it has several
         self._joined: list[CurrentBatch] = []
+        self._joined_reports: JoinedReports = ()
         #: the dead letter that the last work item is from
         self._redriven: _Redriven | None = None
         #: events without a key that are counted already
@@ -214,6 +226,10 @@ class TaskInputs(ABC):
     def stored_times(self) -> list[int]:
         """Return when each event of the last work item was stored, if it has several batches."""
         return [current.batch.stored_ns for current in self._joined for _ in current.plain_events]
+
+    def joined_reports(self) -> JoinedReports:
+        """Return the progress reports between the events of the last work item."""
+        return self._joined_reports if self._joined else ()
 
     def stored_batches(self) -> Iterable[Batch]:
         """Return the batch of each event of the last work item. Live and redriven events have none."""
@@ -356,7 +372,9 @@ class TaskInputs(ABC):
     def _may_read_ahead(self) -> bool:
         """Return whether the next batch has arrived, and may join the others."""
         batches = self._batches
-        if not (batches and self._has_arrived and batches[-1].plain_events) or len(batches) == BATCHES_MAX:
+        if not (batches and self._has_arrived) or len(batches) == BATCHES_MAX:
+            return False
+        if not (batches[-1].plain_events or batches[-1].plain_report):
             return False
         graph = self._graph
         first = batches[0].batch
@@ -375,21 +393,26 @@ class TaskInputs(ABC):
                         await self._decode(batches[-1])
 
     def _joined_item(self) -> WorkItem | None:
-        """Return the events of the first batches, if several have only valid events of the same input."""
-        if len(self._batches) == 1:
+        """Return the events of the first batches, if several have only valid events of the same input.
+
+        Progress reports may lie between them.
+        """
+        if len(self._batches) == 1 or not self._batches[0].plain_events:
             return None
         given = self._routes.given
         route = given(self._batches[0].batch.route)
-        self._joined = list(
-            takewhile(
-                lambda current: current.plain_events and given(current.batch.route) is route, self._batches
-            )
-        )
-        return (
-            WorkItem([event for current in self._joined for event in current.plain_events])
-            if self._joined
-            else None
-        )
+        events: list[Event[Any]] = []
+        reports: list[tuple[int, Callable[[], None]]] = []
+        for current in self._batches:
+            if (own := current.plain_events) and given(current.batch.route) is route:
+                self._joined.append(current)
+                events += own
+            elif push := current.plain_report:
+                reports.append((len(events), push))
+            else:
+                break
+        self._joined_reports = reports
+        return WorkItem(events)
 
     def _record_start(self) -> None:
         if self._is_new and not self.is_seeking:
@@ -566,6 +589,10 @@ class TaskInputs(ABC):
             current = self._batches[0]
             items = current.items
             assert items
+            if self._joined and items[0].action is not None:
+                # The step has delivered this report before its next event.
+                self._finish(current)
+                continue
             if count < items[0].size:
                 items[0] = replace(items[0], events=items[0].events[count:])
                 return

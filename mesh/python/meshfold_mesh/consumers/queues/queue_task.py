@@ -12,7 +12,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
-from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
+from meshfold_mesh.consumers.pipelines.task import Clearing, JoinedReports, Task, TaskContext, TaskSpec
 from meshfold_mesh.consumers.queues.answers import BATCHES, ResponseCache
 from meshfold_mesh.consumers.queues.cancellations import Cancellations
 from meshfold_mesh.consumers.queues.conversion import conversion_error, converted
@@ -206,7 +206,13 @@ class QueueTask(Task):
         """Whether all jobs that were read are in the mailbox."""
         return not self._entering
 
-    def take(self, route: Route[Any], events: list[Event[Any]], stored_ns: Sequence[int] = ()) -> int:
+    def take(
+        self,
+        route: Route[Any],
+        events: list[Event[Any]],
+        stored_ns: Sequence[int] = (),
+        reports: JoinedReports = (),
+    ) -> int:
         """Add new jobs. One that is too large becomes a dead letter without its payload."""
         self._add_jobs(route, [event for event in events if not event.provisional])
         return len(events)

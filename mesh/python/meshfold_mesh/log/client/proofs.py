@@ -26,6 +26,7 @@ from meshfold_mesh.protocol.store import (
     ProofQuery,
     RouteState,
     RouteStateQuery,
+    RouteStateResponse,
     Writer,
 )
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -118,6 +119,14 @@ class Proofs:
             return (
                 await self._voters.ask_once(DURABLE_STATE, RouteStateQuery(address, gap_after), timeout_s)
             ).state
+        return None
+
+    async def lost_appends(self, address: str, timeout_s: float) -> RouteStateResponse | None:
+        """Like `state`, with the appended events that the stream lacks."""
+        with contextlib.suppress(MeshfoldError):
+            return await self._voters.ask_once(
+                DURABLE_STATE, RouteStateQuery(address, lost_appends=True), timeout_s
+            )
         return None
 
     async def attestation(self, address: Address, writer: bytes, entry: StreamMessage) -> Attestation | None:

@@ -45,6 +45,8 @@ UNSAVED_ROWS_MAX: Final = 40
 BACKLOG_MS: Final = 2000
 #: Seconds that re-encrypted rows wait for the disk.
 REPLACE_S: Final = 1.0
+#: The corrections of the clock that are remembered.
+CORRECTIONS_MAX: Final = 64
 
 
 class BrokerReceipt(NamedTuple):
@@ -63,6 +65,7 @@ class _Progress(msgspec.Struct):
     stamp: int = 0
     #: a row, and `Outbox.position` after it
     position: tuple[int, ProducerPosition] = (0, ProducerPosition())
+    corrections: tuple[tuple[int, int], ...] = ()
 
 
 _PROGRESS: Final = Codec("outbox.progress", _Progress)
@@ -116,6 +119,8 @@ class Outbox:
         self.stamp = 0
         #: the last event that this node has published on the route, if this is the outbox of those
         self.position = ProducerPosition()
+        #: see `record_correction`
+        self.corrections: tuple[tuple[int, int], ...] = ()
         #: the last version of an open row that is on disk
         self._synced: OpenRow | None = None
         #: for the next frame
@@ -161,6 +166,7 @@ class Outbox:
         self.declared = progress.declared
         self.confirmed = progress.confirmed
         self.receipts = deque(progress.receipts)
+        self.corrections = progress.corrections
         last, self.rows.events, self.size_bytes, _ = await self.rows.store.totals(self.rows.name)
         newest = await self.rows.store.rows(self.rows.name, last - 1, 1)
         # A row has only the milliseconds of its timestamp.
@@ -172,6 +178,12 @@ class Outbox:
         self.last_at_start = self.last
         if self.rows.is_shared:
             self.position = await self._last_position()
+            if self.position != progress.position[1]:
+                # The last row tells only of its own run, so this must be on disk with the next one.
+                self._pending_save = msgspec.structs.replace(
+                    progress, position=(self.last_batch, self.position)
+                )
+                self.rows.store.put_lazily(f"outbox/{self.rows.name}", _PROGRESS.encode(self._pending_save))
         self.rows.reopen(self.last, is_empty=not self.size_bytes)
         self.is_open = True
         self.notify()
@@ -197,7 +209,7 @@ class Outbox:
         receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
         is_on_disk = self.written >= self.last_batch and self.position.seq
         position = (self.last_batch, self.position) if is_on_disk else self._pending_save.position
-        progress = _Progress(self.declared, self.confirmed, receipts, self.stamp, position)
+        progress = _Progress(self.declared, self.confirmed, receipts, self.stamp, position, self.corrections)
         is_little = self.confirmed - self._pending_save.confirmed <= UNSAVED_ROWS_MAX
         if may_wait and is_little and self.size_bytes and self.declared == self._saved.declared:
             if progress != self._pending_save:
@@ -279,6 +291,15 @@ class Outbox:
         self._drop_recent()
         self.notify()
         return row
+
+    def record_correction(self, last_row: int, time_ns: int) -> None:
+        """Record that the rows up to a number were written before a time, although the clock was ahead."""
+        self.corrections = (*self.corrections[1 - CORRECTIONS_MAX :], (last_row, time_ns))
+
+    def written_before_ns(self, row: Row) -> int | None:
+        """Return a time before which a row was written, if it has a later one."""
+        times_ns = (time_ns for last_row, time_ns in self.corrections if row.number <= last_row)
+        return min((time_ns for time_ns in times_ns if time_ns < row.at_ms * 10**6), default=None)
 
     def open_row(self, frames: list[bytes], events: int, at_ms: int) -> OpenRow:
         """Return a version of the next row. The caller writes it, and then calls `record_written`."""

@@ -83,12 +83,16 @@ class Restores:
         self, outboxes: Sequence[LocalRows], declared: DeclareResponse, *, sends_early: bool
     ) -> Restore | None:
         me = self._me
-        if me.start_record is None or declared.last_run in (0, me.start_record.hlc):
+        last_run, last_row_ms = declared.last_run, declared.last_row_ms
+        if me.start_record is not None and last_run == me.start_record.hlc:
+            # This run has sent rows before a voter responded.
+            last_run, last_row_ms = declared.previous_run
+        if me.start_record is None or not last_run:
             return None
-        has_other_run = declared.last_run > me.store.restart_state.previous_start_hlc
-        if not has_other_run and (sends_early or not declared.last_row_ms):
+        has_other_run = last_run > me.store.restart_state.previous_start_hlc
+        if not has_other_run and (sends_early or not last_row_ms):
             return None
-        stored_ms = declared.last_row_ms or declared.last_run >> 16
+        stored_ms = last_row_ms or last_run >> 16
         image_ms = max([await _last_row_ms(rows, stored_ms) for rows in outboxes])
         if image_ms == stored_ms:
             return None

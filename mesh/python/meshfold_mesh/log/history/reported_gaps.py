@@ -19,7 +19,7 @@ __all__ = ("ReportedGaps",)
 #: A cursor contains the gaps. Beyond so many, further ones are merged by reason.
 GAPS_MAX: Final = 64
 #: The reasons that differ from the names of their causes, because they are about the input of a pipeline.
-_REASONS: Final = {"lost": "input_lost", "expired": "before_start", "late_version": "late"}
+_REASONS: Final = {"lost": "input_lost", "late_version": "late"}
 
 
 class _Reported(msgspec.Struct, array_like=True):

@@ -19,7 +19,7 @@ from meshfold_security import Header
 
 __all__ = ("AHEAD_NS", "StoredEvents", "digest_of")
 
-#: The events that are identified. Each takes 16 bytes of memory.
+#: The events that are identified. Each takes 16 to 32 bytes of memory.
 EVENTS_MAX: Final = 2_000_000
 #: How much later than its storage the time of an event may be.
 AHEAD_NS: Final = 60 * 10**9
@@ -40,7 +40,8 @@ class StoredEvents:
         self._producers = producers
         #: the digests, concatenated by their first two bytes
         self._digests = defaultdict[bytes, bytearray](bytearray)
-        self._count = 0
+        #: the number of events
+        self.count = 0
         #: the latest event time, or -1
         self.newest_ns = -1
         #: Events up to this time may have been stored, and cannot be identified any more.
@@ -61,6 +62,10 @@ class StoredEvents:
     def may_have(self, key: FullKey, time_ns: int) -> bool:
         """Return whether an event with this key and time may have been stored."""
         return time_ns <= self.unknown_until_ns or self.has_time(key, time_ns)
+
+    def may_have_renamed(self, key: FullKey, time_ns: int) -> bool:
+        """Return whether no result has this key, and one with another key has this time."""
+        return not self.has_offset(digest_of("key", key)) and self.has_offset(digest_of("any key", time_ns))
 
     async def load(self, scanner: Scanner) -> None:
         """Read the route. It raises the errors of `Node.history`."""
@@ -106,16 +111,20 @@ class StoredEvents:
             # A stolen node can choose any time.
             time_ns = min(event.time, batch.stored_ns + AHEAD_NS)
             self.newest_ns = max(self.newest_ns, time_ns)
-            self._count += 1
-            if self._count > EVENTS_MAX:
+            self.count += 1
+            if self.count > EVENTS_MAX:
                 self._add_unknown(time_ns)
                 continue
             at = (event.seq - batch.first_seq) * OFFSET_BYTES
             identity = batch.offsets[at : at + OFFSET_BYTES]
             if event.result_id is not None:
                 identity = digest_of("result", event.full_key, event.result_id)
-            for digest in (identity, digest_of("time", event.full_key, event.time)):
-                self._digests[digest[:2]] += digest
+            digests = [identity, digest_of("time", event.full_key, event.time)]
+            if batch.producer != batch.sender:
+                digests += digest_of("key", event.full_key), digest_of("any key", event.time)
+            for digest in digests:
+                if not self.has_offset(digest):
+                    self._digests[digest[:2]] += digest
 
 
 def _ns_of(hlc: int) -> int:

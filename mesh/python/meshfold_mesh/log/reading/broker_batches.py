@@ -33,6 +33,7 @@ from meshfold_mesh.log.reading.coalescer import FrameCoalescer
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame, StoredFrames
+from meshfold_mesh.log.reading.lost_appends import LostAppends
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.log.reading.site_frames import SiteFrames
 from meshfold_mesh.protocol.store import FollowResponse
@@ -98,6 +99,7 @@ class BrokerBatches:
         self.deduplicator.gaps.route_state = self.missing.state
         #: the reports that precede the first entry of the current consumer
         self._expired = deque[Batch]()
+        self._lost = LostAppends(offset, routes, proofs)
         self._lasting = lasting
         self._given = routes
         self._routes = RouteFinder(routes)
@@ -124,7 +126,7 @@ class BrokerBatches:
     @property
     def caught_up(self) -> bool:
         """See `LogReader.caught_up`."""
-        return self._frames.caught_up and not self._expired
+        return self._frames.caught_up and not (self._expired or self._lost.is_pending)
 
     def lag(self) -> Lag:
         """See `LogReader.lag`."""
@@ -141,7 +143,9 @@ class BrokerBatches:
     @property
     def is_ready(self) -> bool:
         """Whether something has arrived for `poll`."""
-        return self._frames.is_ready or bool(self._expired)
+        return (
+            self._frames.is_ready or bool(self._expired) or (self._frames.caught_up and self._lost.is_pending)
+        )
 
     def action_for(self, route: Route[Any]) -> Action:
         """Return the permission with which a route, or a match of one, is read."""
@@ -199,7 +203,16 @@ class BrokerBatches:
         self._check_consumer()
         if self._expired:
             return self.deduplicator.gaps.add_expired(self._expired.popleft())
-        if join and (joined := self._take_run()) is not None:
+        if self._lost.is_active and not self._frames.is_inside_entry:
+            await self._lost.check()
+            entry = next(self.entries.upcoming(), None)
+            if (entry or self._frames.caught_up) and (report := await self._lost.report_before(entry)):
+                return report
+            if wait and not self.entries.is_ready:
+                await self.entries.wait()
+                self._check_consumer()
+                return None
+        if join and not self._lost.is_pending and (joined := self._take_run()) is not None:
             return joined
         batch = await self._frames.poll(self._take, wait=wait)
         self._check_consumer()
@@ -244,11 +257,14 @@ class BrokerBatches:
                     ", ".join(route.text for route in self._given),
                 )
             for route in (
-                self.missing.routes_in(following) if self.caught_up and not following.is_bypassed else ()
+                self.missing.routes_in(following)
+                if self._frames.caught_up and not following.is_bypassed
+                else ()
             ):
                 self.missing.reach(route)
             if self.progress:
                 self._find_expired_writers(following)
+                self._lost.begin(following, self.deduplicator.own_tag)
 
     def _find_expired_writers(self, following: FollowResponse) -> None:
         deduplicator = self.deduplicator

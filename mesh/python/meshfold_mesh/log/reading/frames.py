@@ -85,6 +85,11 @@ class StoredFrames:
         """Return the lag of the next frame."""
         return self.entries.lag(sum(frame.crossing is None for frame in self._frames))
 
+    @property
+    def is_inside_entry(self) -> bool:
+        """Whether the next frame is in an entry that was already taken."""
+        return bool(self._frames)
+
     def insert(self, frames: Sequence[StoredFrame]) -> None:
         """Let frames follow the one that the function of `poll` has now, as a part of the same entry."""
         present = self._frames.popleft()

@@ -9,24 +9,26 @@ notices when it is filled. Other readers need only the sequence numbers.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from msgspec.structs import replace
 
+from meshfold_core.errors import DecodeError
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, ProducerId
 from meshfold_mesh.log.offset import ReaderOffset
-from meshfold_mesh.log.position import CLOCK_SKEW_NS, NO_INCARNATION, ProducerPosition
+from meshfold_mesh.log.position import CLOCK_SKEW_NS, EVENTS_MAX, NO_INCARNATION, ProducerPosition
 from meshfold_mesh.member.enrolment.enrolment import Predecessors
 from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
-from meshfold_native import Gap, Report, replayed_since
+from meshfold_native import Gap, Report, batch_times, replayed_since
 
-__all__ = ("REFILL_NS", "GapDetector")
+__all__ = ("GAPS_MAX", "REFILL_NS", "GapDetector", "empty_report")
 
 #: Results wait for missing events until their producer stores a newer frame this much later. By then it has
 #: learned of the loss, and has stored again what its outbox has.
@@ -43,6 +45,12 @@ CONTINUE_NS: Final = 600 * 10**9
 _UNKNOWN: Final = ProducerState()
 #: An incarnation and a sequence number.
 _Event = tuple[bytes, int]
+
+
+def empty_report(route: Route[Any], sender: bytes, producer: bytes, seq: int, stored_ns: int) -> Batch:
+    """Return a progress report that takes the place of an entry which the stream no longer has."""
+    report = Batch(seq, route, sender, producer, NO_INCARNATION, 1, 0, PROGRESS_SCHEMA, b"", b"")
+    return replace(report, hlc=stored_ns // 10**6 << 16, stored_ns=stored_ns)
 
 
 def _gap(known: UnfilledGap, *, is_filled: bool = False) -> Gap:
@@ -105,7 +113,23 @@ class GapDetector:
             after = replace(before, gaps=gaps)
         else:
             last = (batch.incarnation, batch.last_seq) if batch.count else previous
-            after = ProducerState(writer, *last, batch.hlc, batch.stored_ns, gaps, name=signer)
+            events = 0 if position is None else position.earlier_events + previous[1]
+            may_repeat = before.may_repeat or (events < before.events and batch.hlc > before.hlc)
+            if batch.count:
+                events += batch.last_seq - (previous[1] if previous[0] == batch.incarnation else 0)
+                if may_repeat := may_repeat and position is not None and position.is_unchecked:
+                    batch = replace(batch, gaps=(*batch.gaps, *_repeats(batch)))
+            events = min(max(0, events), EVENTS_MAX)
+            after = ProducerState(
+                writer,
+                *last,
+                batch.hlc,
+                batch.stored_ns,
+                gaps,
+                name=signer,
+                events=events,
+                may_repeat=may_repeat,
+            )
         offset.set_producer(name, after)
         return replace(batch, states=(before, after))
 
@@ -144,7 +168,7 @@ class GapDetector:
         self, batch: Batch, position: ProducerPosition | None, lacking: _Event | None, before: ProducerState
     ) -> UnfilledGap | None:
         offset = self._offset
-        signed_ns = min((batch.hlc >> 16) * 10**6 + 10**6, batch.stored_ns + CLOCK_SKEW_NS)
+        signed_ns = _signed_ns(batch)
         if position is not None and position.incarnation == NO_INCARNATION and self._had_disk(batch, before):
             return UnfilledGap(batch.hlc, "lost", signed_ns, ())
         if lacking is None and not before.skipped:
@@ -249,20 +273,7 @@ class GapDetector:
         for writer in state.expired_writers:
             known = offset.producers.get(route.addr.tag + writer.producer, _UNKNOWN)
             time_ns = writer.last.time_ns
-            report = Batch(
-                writer.last.seq,
-                route,
-                writer.tag,
-                writer.producer,
-                NO_INCARNATION,
-                1,
-                0,
-                PROGRESS_SCHEMA,
-                b"",
-                b"",
-                hlc=time_ns // 10**6 << 16,
-                stored_ns=time_ns,
-            )
+            report = empty_report(route, writer.tag, writer.producer, writer.last.seq, time_ns)
             if writer.tag == own_tag or known.stored_ns >= time_ns or offset.has_passed(report):
                 continue
             if has_missed or not known.hlc:
@@ -278,6 +289,19 @@ class GapDetector:
         after = replace(before, writer=report.sender, stored_ns=report.stored_ns)
         self._offset.set_producer(name, after)
         return replace(report, states=(before, after))
+
+
+def _signed_ns(batch: Batch) -> int:
+    return min((batch.hlc >> 16) * 10**6 + 10**6, batch.stored_ns + CLOCK_SKEW_NS)
+
+
+def _repeats(batch: Batch) -> Iterator[Gap]:
+    """Yield the gaps of a node that does not know of its restore: its losses and its repeats."""
+    signed_ns = _signed_ns(batch)
+    yield Gap("repeat", None, signed_ns)
+    with contextlib.suppress(DecodeError):
+        *_, first_ns, last_ns = batch_times(batch.meta)
+        yield Gap("repeat", first_ns, min(last_ns, signed_ns + CLOCK_SKEW_NS))
 
 
 def _is_inside(batch: Batch, gap: UnfilledGap) -> bool:

@@ -1,13 +1,14 @@
 """`Announcements`: the reports that a sender adds to the rows of its outbox.
 
 They state what is known only when rows are sent: that a backlog follows, how long the node may be
-offline, and the gaps of a restore.
+offline, which rows are from a clock that was ahead, and the gaps of a restore.
 
 The end of a backlog is in the entry with its last row, so a crash cannot leave readers waiting.
 """
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import Any, Final
 
 from meshfold_core.model.route import Route
@@ -16,8 +17,9 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.log.disk.local_rows import LocalRows
 from meshfold_mesh.log.disk.outbox import Outbox
 from meshfold_mesh.log.disk.resealer import key_is_late
+from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, ProducerId, announcement_batch
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, ProducerId, announcement_batch, pack
 from meshfold_mesh.log.writing.writer_clock import load_writers
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse, Retention
@@ -147,6 +149,22 @@ class Announcements:
                 report.gap(gap, source)
             before = self._frames(report, self._producers())
         return before, self.end() if 0 < self.last_row <= last_row else []
+
+    def with_corrections(self, rows: list[Row]) -> list[Row]:
+        """Put reports around the rows of a clock that was ahead, whose times may have passed by now."""
+        if not self._outbox.corrections:
+            return rows
+        result: list[Row] = []
+        for time_ns, group in groupby(rows, self._outbox.written_before_ns):
+            if time_ns is None:
+                result += group
+                continue
+            first, last = (
+                rows[0]._replace(events=0, frames=pack(self._frames(report, [None])))
+                for report in (Report().written_before(time_ns), Report().written_before(None))
+            )
+            result += [first, *group, last]
+        return result
 
     def end(self) -> list[bytes]:
         """Return the frames that end the announced backlog."""

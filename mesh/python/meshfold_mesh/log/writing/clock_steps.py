@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.log.reading.unread_events import CLOCK_SET_NS
 
 __all__ = ("SMALL_STEP_NS", "ClockSteps")
 
@@ -36,6 +37,13 @@ class ClockSteps:
         #: After the last step: since when events were stamped, and whether others have confirmed the clock.
         self._stamping_since_ns: int | None = None
         self._is_confirmed = False
+        self._was_set_back = False
+
+    def take_correction(self) -> int | None:
+        """Return, once after each large step back, the latest time that earlier events can really have."""
+        is_correction = self._was_set_back and self.now_ns >= CLOCK_SET_NS
+        self._was_set_back = False
+        return self.now_ns + SMALL_STEP_NS if is_correction else None
 
     def _read(self) -> tuple[int, int]:
         # A thread that is interrupted between the two clocks gets too small a distance.
@@ -47,6 +55,7 @@ class ClockSteps:
         self.behind_ns = behind_ns
         if last_ns - self._started_ns > SMALL_STEP_NS:
             self.behind_ns = behind_ns or last_ns
+            self._was_set_back = True
         elif last_ns - self._started_ns > NOISE_NS:
             self.unordered_until_ns = last_ns
 
@@ -77,6 +86,7 @@ class ClockSteps:
 
     def _take_large_step(self, step_ns: int, checked_ns: int, *, has_stamped: bool) -> list[tuple[int, int]]:
         before_ns = self.now_ns - step_ns
+        self._was_set_back = step_ns < 0 and not self._is_confirmed
         ranges: list[tuple[int, int]] = []
         if (since_ns := self._stamping_since_ns) is not None and not self._is_confirmed:
             # The times that the earlier events have, and those that they should perhaps have had.

@@ -30,6 +30,7 @@ from meshfold_mesh.log.writing.linger import LingerTimer
 from meshfold_mesh.log.writing.outbox_recovery import OutboxRecovery
 from meshfold_mesh.log.writing.paused_readers import PausedReaders
 from meshfold_mesh.log.writing.progress_reporter import ProgressReporter
+from meshfold_mesh.log.writing.report_schedule import EARLY_S
 from meshfold_mesh.log.writing.sealing_queue import SealingQueue
 from meshfold_mesh.log.writing.snapshots import SnapshotWriter
 from meshfold_mesh.log.writing.waiters import Waiter, Waiters
@@ -279,7 +280,7 @@ class DurablePublisher(Publisher):
             left -= taken
         if not self._publish_writer.is_stamped:
             # On a busy route, this is the only moment at which no event waits.
-            self.reporter.report_if_due()
+            self.reporter.report_if_due(EARLY_S)
         if writing or self._queue.tap.pending:
             self._committer.wake()
         return True

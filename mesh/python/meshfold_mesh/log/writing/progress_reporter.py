@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable
+from itertools import starmap
 from typing import Final
 
 from meshfold_core.durations import to_seconds
@@ -120,6 +121,11 @@ class ProgressReporter:
         self._steps.resume(((self._outbox.stamp >> 16) + 1) * 10**6, self._saved.behind_ns)
         for clock in self._clocks.values():
             clock.last_ns = self._steps.unordered_until_ns
+        self._record_correction(self._outbox.last)
+
+    def _record_correction(self, last_row: int) -> None:
+        if (time_ns := self._steps.take_correction()) is not None:
+            self._outbox.record_correction(last_row, time_ns)
 
     def _save(self) -> None:
         self._saved = SavedWriters([clock.saved for clock in self._clocks.values()], self._steps.behind_ns)
@@ -189,6 +195,8 @@ class ProgressReporter:
                     for since_ns, until_ns in ranges:
                         report.gap(Gap("clock_step", since_ns, until_ns), source)
                     self._writer.add_report(report.encode(), rows=rows)
+            # An open row has events from before the step.
+            self._record_correction(self._outbox.last + bool(self._linger_s))
         if self._steps.behind_ns != self._saved.behind_ns and (has_stamped or self._saved.behind_ns):
             self._save()
 
@@ -201,8 +209,7 @@ class ProgressReporter:
         """Return the seconds until a report is due."""
         if self._is_postponed and self._writer.is_idle:
             return 0.0
-        due_s = min((self._due_s(*item) for item in self._clocks.items()), default=math.inf)
-        return due_s - self._now()
+        return min(starmap(self._due_s, self._clocks.items()), default=math.inf) - self._now()
 
     async def run(self) -> None:
         """Write reports, and return when the route has none any more."""
@@ -247,15 +254,15 @@ class ProgressReporter:
                 lags[source] = 0.0
         return lags
 
-    def report_if_due(self) -> bool:
-        """Report if that is due and possible, and return whether it was."""
+    def report_if_due(self, within_s: float = RETRY_S / 100) -> bool:
+        """Report if that is possible and due within so many seconds, and return whether it was."""
         writer = self._writer
-        if self._left_s() > RETRY_S / 100 or self._has_pending():
+        if self._left_s() > within_s or self._has_pending():
             return False
         now_s = self._now()
         lags = self._lags()
         schedules = {self._clocks[source].schedule: now_s - lag_s for source, lag_s in lags.items()}
-        is_due = any(schedule.due_s <= time_s + RETRY_S / 100 for schedule, time_s in schedules.items())
+        is_due = any(schedule.due_s <= time_s + within_s for schedule, time_s in schedules.items())
         if not (is_due or (lags and self._is_postponed and writer.is_idle)):
             return False
         for schedule, time_s in schedules.items():

@@ -6,6 +6,7 @@ within twice the delay, 7 s, `linger` and that age.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import Final
 
@@ -20,6 +21,11 @@ GROWTH: Final = 3 / 4
 #: Events within this many seconds count as one, and within more if the age would need too many entries.
 PRECISION_S: Final = 0.5
 ENTRIES_MAX: Final = 16_384
+#: A report follows a batch if it is due within this many seconds, so that both share a write and an entry.
+EARLY_S: Final = 1.0
+#: It waits this long for a batch, if the last one with its own times was at most `BUSY_S` earlier.
+LATE_S: Final = 0.5
+BUSY_S: Final = 3.5
 
 
 class ReportSchedule:
@@ -33,11 +39,13 @@ class ReportSchedule:
         #: when the silence began that the reports show
         self.quiet_since_s = now_s
         self._next_s = now_s + QUIET_S
+        self._busy_until_s = -math.inf
 
     @property
     def due_s(self) -> float:
         """When the next report is due."""
-        return min(self._next_s, self._unreported[0] + QUIET_S) if self._unreported else self._next_s
+        due_s = min(self._next_s, self._unreported[0] + QUIET_S) if self._unreported else self._next_s
+        return due_s + LATE_S if due_s <= self._busy_until_s else due_s
 
     def record_stamped(self, now_s: float) -> None:
         """Record events that have the time of the clock, and therefore take the place of a report."""
@@ -46,6 +54,7 @@ class ReportSchedule:
 
     def record_timed(self, now_s: float, age_s: float) -> None:
         """Record events with their own times."""
+        self._busy_until_s = now_s + BUSY_S
         precision_s = max(PRECISION_S, 2 * age_s / ENTRIES_MAX)
         if not self._unreported or now_s + age_s >= self._unreported[-1] + precision_s:
             self._unreported.append(now_s + age_s)

@@ -168,7 +168,7 @@ class SealingQueue:
         position = self._writer.position
         envelope = EntryHeader(
             self._envelope.token,
-            position=position and position.before(incarnation, batch.first_seq),
+            position=position and self._writer.stated(position.before(incarnation, batch.first_seq)),
             offsets=self._offsets_of(batch),
         )
         if batch is not self._open:

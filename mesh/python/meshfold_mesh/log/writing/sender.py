@@ -315,7 +315,9 @@ class OutboxSender:
         self._outbox.rows.mark_sent(rows[0])
         announcements = self._announcements
         before, after = ([], []) if announcements is None else announcements.around(rows[-1].number)
-        entries = _entries(rows, before, after)
+        entries = _entries(
+            rows if announcements is None else announcements.with_corrections(rows), before, after
+        )
         if len(entries) > 1:
             # Else each attempt at the quota would fill the room that has become free with the first part.
             await self._log.require_room(self._route, [len(data) for data, _ in entries])

@@ -150,6 +150,13 @@ class RouteWriter:
         is_unknown = not position.seq and self._me.context.temporary_state
         return None if is_unknown or self._options.delivery == "latest" else position
 
+    def stated(self, position: ProducerPosition) -> ProducerPosition:
+        """Return the position of a batch, with whether a restore may be undetected."""
+        restores = self._log.restores
+        if self.outbox.send_early or self.announcements is None or self.outbox.rows.name in restores.checked:
+            return position
+        return position._replace(is_unchecked=restores.is_possible)
+
     @property
     def can_seal(self) -> bool:
         """Whether `seal` may be called."""
@@ -169,6 +176,8 @@ class RouteWriter:
         stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
         if header.producer_id is None:
             header = header._replace(position=self.position)
+        elif header.position is not None:
+            header = header._replace(position=self.stated(header.position))
         as_draft = not self._log.may_seal(self.route, stamp)
         frames = self._log.seal(
             self.route, batch, stamp, header, schema_id, as_draft=as_draft, link=outbox.link

@@ -336,6 +336,8 @@ class StoreHandlers:
                 ledger.routes[text] = record
                 earlier = list(self._catalog.writers(text))
                 await self._catalog.put_writer(text, sender.tag, writer)
+            if query.appends:
+                await ledger.add_appender(text, sender.tag)
             ledger.begin_refill(text)
             if len(earlier) == 1 and earlier != [sender.tag.hex()]:
                 self._notify(bytes.fromhex(earlier[0]))
@@ -347,6 +349,7 @@ class StoreHandlers:
                 quota=ledger.quota(account_of(text, sender.name)),
                 last_row_ms=ledger.usage(text).recorded.last_row(sender.tag)[1],
                 last_run=ledger.last_run(text, sender.tag),
+                previous_run=ledger.usage(text).previous_runs.get(sender.tag, (0, 0)),
                 policy_epoch=self._trust.policy_epoch,
                 key_epochs=self._trust.policy.record.epochs.vector(address.tokens, self._me.clock.now_ms()),
             )
@@ -504,6 +507,9 @@ class StoreHandlers:
         address = self._require(sender, Action.META_READ, query.route)
         await self._stored.charge(sender, address)
         await self._catalog.lead()
+        if query.lost_appends:
+            await self.losses.require_counted()
+            return self._stored.with_lost_appends(address)
         state = self._stored.state(address.text, layout=query.layout)
         if query.layout and state is not None and state.is_incomplete:
             # A history should not report a gap for entries that have only not been counted again yet.

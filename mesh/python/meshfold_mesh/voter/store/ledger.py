@@ -169,6 +169,14 @@ class Ledger:
             self.head.stream, self.head.generation, ticket_for(self.routes[address].secret, writer)
         )
 
+    async def add_appender(self, address: str, writer: bytes) -> None:
+        """Record that a writer uses `Node.append`. It raises the errors of `StoreCatalog`."""
+        usage = self.usage(address)
+        if writer not in usage.appenders:
+            usage.appenders.append(writer)
+            self._usages.unsaved.add(address)
+            await self._catalog.put_usage(address, usage)
+
     def last_run(self, address: str, writer: bytes) -> int:
         """The highest run in the labels that a writer has used on a route."""
         labels = self.usage(address).labels
@@ -269,6 +277,8 @@ class Ledger:
         previous = usage.labels.get(sender, (0, 0))
         if (label.run, label.number) <= previous:
             return False
+        if label.run != previous[0] and 0 < (last_run := self.last_run(address, label.writer)) < label.run:
+            usage.end_run(label.writer, last_run)
         if kind == "s":
             usage.add_extent(label.writer, message.seq, is_new_run=label.run != previous[0])
             usage.add_schema(label.schema_tag, message.seq)

@@ -13,7 +13,15 @@ from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.site_names import is_mirror
-from meshfold_mesh.protocol.store import ListedRoute, ListRoutes, RouteLayout, RoutePage, RouteState
+from meshfold_mesh.protocol.store import (
+    ListedRoute,
+    ListRoutes,
+    LostRange,
+    RouteLayout,
+    RoutePage,
+    RouteState,
+    RouteStateResponse,
+)
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.voter.store.expired_writers import ExpiredWriters
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, is_compacted
@@ -28,6 +36,8 @@ STATES_MAX: Final = 64
 LISTED_EXTENTS_MAX: Final = 1024
 #: The work units for each route that matches a route with placeholders.
 MATCH_WORK: Final = 10
+#: The ranges of lost events in one response. Further ones of a route are merged.
+LOST_RANGES_MAX: Final = 512
 
 
 def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
@@ -46,6 +56,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         is_incomplete=usage.recorded.is_incomplete,
         expired_ns=usage.expired_ns,
         writers=len(usage.last_entries),
+        has_appenders=bool(usage.appenders),
     )
 
 
@@ -102,6 +113,25 @@ class StoredRoutes:
             lost_events=min(sum(usage.lost_events for usage in usages), 2**62),
             is_incomplete=any(usage.recorded.is_incomplete for usage in usages),
         )
+
+    def with_lost_appends(self, address: Address) -> RouteStateResponse:
+        """Return the state of a route, with the appended events that it or its matches lack."""
+        head = self._catalog.head()
+        if head is None or not head.losses:
+            return RouteStateResponse(self.state(address.text))
+        texts = sorted(filter(self._catalog.route, self._catalog.index.matching(address.pattern)))
+        lost = [
+            LostRange(text, writer, *times_ns)
+            for text, usage in zip(texts, map(self._usage, texts), strict=True)
+            for writer in usage.appenders
+            for times_ns in usage.recorded.lost_times(writer)
+        ]
+        if address.placeholders and len(lost) > LOST_RANGES_MAX:
+            return RouteStateResponse(None, has_more_losses=True)
+        if rest := lost[LOST_RANGES_MAX:]:
+            times_ns = min(own.since_ns for own in rest), max(own.until_ns for own in rest)
+            lost[LOST_RANGES_MAX:] = [LostRange(address.text, bytes(8), *times_ns)]
+        return RouteStateResponse(self.state(address.text), lost_appends=lost)
 
     def _matches(self, pattern: str, partition: Partition | None) -> set[str]:
         matches = self._catalog.index.matching(pattern)

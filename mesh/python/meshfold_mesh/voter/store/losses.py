@@ -20,6 +20,15 @@ __all__ = ("StoreLosses",)
 NAMED_MAX: Final = 5
 
 
+def _still_counting() -> StoreUnavailable:
+    return StoreUnavailable(
+        "the voters are still counting the store, so they do not know yet what it has lost",
+        fix="try again later",
+        path="jetstream",
+        because="unsure",
+    )
+
+
 class StoreLosses:
     """The lost events of all routes, on the leading voter.
 
@@ -73,22 +82,22 @@ class StoreLosses:
             f" if that is not possible, accept the loss with `meshfold route purge {route} --lost --yes`",
         )
 
+    async def require_counted(self) -> None:
+        """Check the stream, and raise `StoreUnavailable` unless its losses are known after a short wait."""
+        await self._monitor.check()
+        if not await self._monitor.wait_until_counted():
+            raise _still_counting()
+
     async def accept(self, route: Address | None) -> PurgeResponse:
         """Stop reporting the events that a route, its matches or all routes lack now. This removes nothing.
 
         :raises WiringError: if no durable route matches
         :raises StoreUnavailable: if the voters have not counted the stream yet
         """
-        await self._monitor.check()
-        await self._monitor.wait_until_counted()
+        await self.require_counted()
         async with self._monitor.checked(None) as ledger:
             if not ledger.has_counted.is_set():
-                raise StoreUnavailable(
-                    "the voters are still counting the store, so they do not know yet what it has lost",
-                    fix="try again later",
-                    path="jetstream",
-                    because="unsure",
-                )
+                raise _still_counting()
             if not (addresses := self._addresses(route)) and route is not None:
                 raise WiringError(f"{route.short} is not a durable route", item=route.short)
             events = await ledger.accept_losses(addresses)

@@ -8,8 +8,8 @@ uses no network and no clock.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import pairwise
+from collections.abc import Iterable, Iterator
+from itertools import groupby, pairwise
 from typing import Final
 
 import msgspec
@@ -24,6 +24,8 @@ __all__ = ("RecordedRows",)
 GROUPS_MAX: Final = 256
 #: The ranges of missing rows in one group. Beyond that, the rows between them count as missing, too.
 HOLES_MAX: Final = 8
+#: An appended event is stamped at most this long before its row.
+STAMP_NS: Final = 10**9
 
 
 def _size(ranges: Iterable[SeqRange]) -> int:
@@ -48,6 +50,11 @@ class _Group(msgspec.Struct, array_like=True):
     accepted: list[SeqRange] = []
     #: Whether the numbers of events are estimates. Otherwise rows without events are only progress reports.
     is_estimated: bool = False
+    #: like `last_ns`, for the last row with events
+    events_ns: int = 0
+    #: no missing row was written before this time, by the writer's clock, or stored after that one
+    missing_since_ms: int = 0
+    missing_until_ns: int = 0
 
     @property
     def is_absent(self) -> bool:
@@ -82,6 +89,8 @@ class _Group(msgspec.Struct, array_like=True):
             return
         missing = difference(self.missing, [(rows.first, rows.last)])
         if found_rows := _size(self.missing) - _size(missing):
+            if rows.first <= self.missing[0][0]:
+                self.missing_since_ms = rows.last_ms
             self.first_seq = self.first_seq or seq
             self.last_seq = seq
             self.is_estimated |= found_rows <= rows.last - rows.first and rows.events > 0
@@ -91,6 +100,10 @@ class _Group(msgspec.Struct, array_like=True):
 
     def absorb(self, later: _Group) -> None:
         """Add the rows of the next group."""
+        self.events_ns = max(self.events_ns, later.events_ns)
+        if later.missing:
+            self.missing_since_ms = (self if self.missing else later).missing_since_ms
+            self.missing_until_ns = max(self.missing_until_ns, later.missing_until_ns)
         never_stored = self.rows.last + 1, later.rows.first - 1
         self.accepted = union([*self.accepted, never_stored, *later.accepted])
         self.missing = union([*self.missing, *later.missing])
@@ -133,6 +146,15 @@ class RecordedRows(msgspec.Struct, array_like=True):
         )
         return {writer: events for writer, events in counts if events}
 
+    def lost_times(self, writer: bytes) -> Iterator[tuple[int, int]]:
+        """Yield the ranges of time in ns in which a writer has stored lost events, even accepted ones."""
+        for is_missing, groups in groupby(self.writers.get(writer, ()), lambda group: bool(group.missing)):
+            if lost := [
+                group for group in groups if is_missing and group.lost_rows and group.missing_until_ns
+            ]:
+                until_ns = max(group.missing_until_ns for group in lost)
+                yield max(0, min(lost[0].missing_since_ms * 10**6, until_ns) - STAMP_NS), until_ns
+
     @property
     def is_incomplete(self) -> bool:
         """Whether rows are lost, even if that has been accepted."""
@@ -148,6 +170,8 @@ class RecordedRows(msgspec.Struct, array_like=True):
             group.first_seq = group.last_seq = 0
             group.missing = [(group.rows.first, group.rows.last)]
             group.missing_events = group.rows.events
+            group.missing_since_ms = group.rows.first_ms
+            group.missing_until_ns = group.events_ns
 
     def accept(self) -> None:
         """Stop reporting the rows that are missing now. If they return, their next loss is reported."""
@@ -175,12 +199,14 @@ class RecordedRows(msgspec.Struct, array_like=True):
                 return
             rows = rows.after(newest.last)
         group = _Group(rows, at.seq, at.seq, at.time_ns, at.time_ns, is_estimated=rows != whole)
+        group.events_ns = at.time_ns if whole.events else 0
         last = groups[-1] if groups else None
         if last and last.first_seq > span_seq and not last.missing and last.rows.last + 1 == rows.first:
             last.rows = last.rows.joined(rows)
             last.is_estimated |= group.is_estimated
             last.last_seq = at.seq
             last.last_ns = at.time_ns
+            last.events_ns = group.events_ns or last.events_ns
             return
         groups.append(group)
         self._merge(groups)

@@ -27,6 +27,8 @@ EXTENTS_MAX: Final = 32
 SCHEMA_TAGS_MAX: Final = 128
 #: The subjects that are told apart. The attestations of further writers are purged with a wildcard.
 SUBJECTS_MAX: Final = 512
+#: The writers whose previous run is kept: those that have restarted most recently.
+PREVIOUS_RUNS_MAX: Final = 256
 _INDEX_PARTS: Final = get_args(IndexPart)
 
 
@@ -92,6 +94,10 @@ class RouteUsage(msgspec.Struct):
     last_entries: dict[bytes, StreamOffset] = {}
     #: by writer: when it was retired, and when that was last stored in this generation, in ms
     retired: dict[bytes, tuple[int, int]] = {}
+    #: by writer: see `DeclareResponse.previous_run`
+    previous_runs: dict[bytes, tuple[int, int]] = {}
+    #: the writers that have used `Node.append`
+    appenders: list[bytes] = []
 
     @property
     def lacks_expected(self) -> bool:
@@ -108,11 +114,19 @@ class RouteUsage(msgspec.Struct):
             mark=self.mark,
             schemas=schemas,
             recorded=self.recorded,
+            appenders=self.appenders,
             last_entries={tag: last for tag, last in self.last_entries.items() if tag not in self.extents},
             retired={tag: (retired_ms, 0) for tag, (retired_ms, _) in self.retired.items()},
             expired_ns=self.expired_ns,
             expected_events=max(self.events, self.expected_events - self.expired_events),
         )
+
+    def end_run(self, writer: bytes, run: int) -> None:
+        """Record the last run of a writer, before the first message of its next one is counted."""
+        self.previous_runs.pop(writer, None)
+        self.previous_runs[writer] = run, self.recorded.last_row(writer)[1]
+        if len(self.previous_runs) > PREVIOUS_RUNS_MAX:
+            del self.previous_runs[next(iter(self.previous_runs))]
 
     def add_subject(self, kind: str, token: str, seq: int) -> None:
         """Record the subject of a message. Chunks of lazy payloads each have one, so they get a wildcard."""

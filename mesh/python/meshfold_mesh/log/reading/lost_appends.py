@@ -1,0 +1,197 @@
+"""`LostAppends`: turns the appended events that the store has lost into gaps.
+
+The batches of `Node.append` and the HTTP API state no position, and their caller need not return. Only the
+voters know that the last ones are missing. Each gap is reported at the place of its entries in the stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
+from meshfold_mesh.log.client.entry_reader import StreamMessage
+from meshfold_mesh.log.client.proofs import Proofs
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.position import CLOCK_SKEW_NS
+from meshfold_mesh.log.reading.gap_detector import GAPS_MAX, empty_report
+from meshfold_mesh.protocol.store import FollowResponse, LostRange, RouteStateResponse
+from meshfold_native import Gap, Report
+
+__all__ = ("LostAppends",)
+
+#: The timeout of a query in seconds, and the pause after one that has failed. The reader continues meanwhile.
+QUERY_S: Final = 3.0
+RETRY_S: Final = 15.0
+#: A refill has ended if no lost event has returned for so many seconds.
+REFILL_PAUSE_S: Final = 1.0
+#: The producer under which an offset keeps these gaps.
+_PRODUCER: Final = b"appended"
+_NO_GAPS: Final = ProducerState()
+
+
+class LostAppends:
+    """Those of one reader."""
+
+    def __init__(self, offset: ReaderOffset, routes: Sequence[Route[Any]], proofs: Proofs) -> None:
+        self._offset = offset
+        self._routes = RouteFinder(routes)
+        self._proofs = proofs
+        self._now = asyncio.get_running_loop().time
+        self._own_tag = b""
+        #: the routes to query, each with the time of storage up to which it was read before any loss
+        self._unchecked: dict[Route[Any], int] = {}
+        self._retry_at = 0.0
+        #: that of the current query, which a cancellation does not extend
+        self._deadline: float | None = None
+        #: the routes without placeholders to which a node has appended
+        self._appended: list[Route[Any]] = []
+        #: the losses that are ahead of the reader, with the next one last
+        self._ahead: list[tuple[Route[Any], LostRange]] = []
+        #: the tags of the routes with gaps that a refill can fill, each with the last entry known not to
+        self._unfilled: dict[bytes, int] = {}
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether a gap may precede the end of the stream."""
+        return bool(self._ahead or (self._unchecked and self._now() >= self._retry_at))
+
+    @property
+    def is_active(self) -> bool:
+        """Whether `report_before` has to see the next entry."""
+        return bool(self._unfilled) or self.is_pending
+
+    def begin(self, following: FollowResponse, own_tag: bytes) -> None:
+        """Record the response that created a JetStream consumer.
+
+        :param own_tag: that of this node, if its outboxes are read
+        """
+        offset = self._offset
+        self._own_tag = own_tag
+        # After a loss, the offset in the stream goes back to the entries that have survived.
+        others = (
+            known
+            for known in offset.producers.values()
+            if known.hlc and (not own_tag or known.writer != own_tag)
+        )
+        read_ns = max(
+            offset.stream_offset.time_ns, offset.since_ns or 0, *(known.stored_ns for known in others)
+        )
+        self._appended = []
+        for address, state in following.routes.items():
+            if state.has_appenders and not following.is_bypassed and (route := self._routes.get(address)):
+                self._unchecked.setdefault(self._routes.given(route), read_ns)
+                self._appended += [] if route.placeholders else [route]
+                if self._state(route).gaps:
+                    self._unfilled[route.addr.tag] = 0
+
+    def _state(self, route: Route[Any]) -> ProducerState:
+        return self._offset.producers.get(route.addr.tag + _PRODUCER, _NO_GAPS)
+
+    async def _query(self, route: Route[Any]) -> RouteStateResponse | None:
+        if self._now() < self._retry_at:
+            return None
+        self._deadline = self._deadline or self._now() + QUERY_S
+        left_s = self._deadline - self._now()
+        response = await self._proofs.lost_appends(route.address, left_s) if left_s > 0 else None
+        self._deadline = None
+        if response is None:
+            self._retry_at = self._now() + RETRY_S
+        return response
+
+    async def check(self) -> None:
+        """Query the voters, if that is due. It is safe to cancel."""
+        while self._unchecked and self._now() >= self._retry_at:
+            given, read_ns = next(iter(self._unchecked.items()))
+            if (response := await self._query(given)) is None:
+                return
+            del self._unchecked[given]
+            if response.has_more_losses:
+                # Only a route with placeholders has so many. Its matches are queried one by one.
+                self._unchecked |= dict.fromkeys(self._appended, read_ns)
+                continue
+            self._ahead = [
+                item for item in self._ahead if given not in (item[0], self._routes.given(item[0]))
+            ]
+            partition = self._offset.partitions.get(self._routes.given(given).address)
+            for lost in response.lost_appends:
+                route = self._routes.get(lost.route)
+                if (
+                    route is not None
+                    and (partition is None or partition.has(route.addr))
+                    and lost.writer != self._own_tag
+                    and lost.until_ns > read_ns
+                    and all(gap.until_ns != lost.until_ns for gap in self._state(route).gaps)
+                ):
+                    since_ns = max(lost.since_ns, read_ns - CLOCK_SKEW_NS)
+                    self._ahead.append((route, replace(lost, since_ns=since_ns)))
+            self._ahead.sort(key=lambda item: -item[1].since_ns)
+
+    async def report_before(self, entry: StreamMessage | None) -> Batch | None:
+        """Return the next report before an entry, or before the end of the stream. It is safe to cancel."""
+        if self._ahead and (entry is None or entry.time_ns > self._ahead[-1][1].since_ns):
+            route, lost = self._ahead.pop()
+            gap = UnfilledGap(lost.since_ns // 10**6 << 16, "lost", lost.until_ns, ((lost.writer, 0),))
+            self._unfilled[route.addr.tag] = 0
+            return self._report(route, gap, is_filled=False)
+        return await self._fill(entry) if entry is not None and entry.is_refilled else None
+
+    async def _fill(self, entry: StreamMessage) -> Batch | None:
+        """Wait for the end of a refill, because its events would otherwise close windows inside the gap."""
+        route = self._routes.get(entry.subject.split(".", 4)[-1])
+        if route is None or self._unfilled.get(route.addr.tag, entry.seq) >= entry.seq:
+            return None
+        remaining = None
+        while (response := await self._query(route)) and response.state:
+            age_s = response.state.retention.age_s
+            for gap in self._state(route).gaps:
+                # The voters forget a loss when its events would have expired.
+                if (age_s is None or _since_ns(gap) > entry.time_ns - age_s * 1e9) and not any(
+                    lost.since_ns <= gap.until_ns and _since_ns(gap) <= lost.until_ns
+                    for lost in response.lost_appends
+                ):
+                    return self._report(route, gap, is_filled=True)
+            if remaining == (response.lost_appends, response.state.lost_events):
+                self._unfilled[route.addr.tag] = response.state.newest.seq
+                break
+            remaining = response.lost_appends, response.state.lost_events
+            await asyncio.sleep(REFILL_PAUSE_S)
+        return None
+
+    def _report(self, route: Route[Any], gap: UnfilledGap, *, is_filled: bool) -> Batch:
+        """Add or fill a gap, whose only end names its writer."""
+        offset = self._offset
+        tag = route.addr.tag
+        ((writer, _),) = gap.ends
+        read = offset.stream_offset
+        stored_ns = max(_since_ns(gap), read.time_ns) + 1
+        before = self._state(route)
+        gaps = tuple(own for own in before.gaps if own != gap) if is_filled else (*before.gaps, gap)
+        after = ProducerState(stored_ns=stored_ns, gaps=gaps[-GAPS_MAX:])
+        offset.set_producer(tag + _PRODUCER, after)
+        if not gaps:
+            del self._unfilled[tag]
+        # Events that the node has stamped have no origin. Those with their own times can be much older.
+        stamped = Gap(
+            "lost", _since_ns(gap), gap.until_ns, scope="all", id=gap.until_ns + 1, is_filled=is_filled
+        )
+        timed = Report().gap(Gap("lost", None, gap.until_ns, id=gap.until_ns, is_filled=is_filled)).encode()
+        reports = tuple(
+            (name[8:], timed)
+            for name, state in offset.producers.items()
+            if name[:8] == tag and state.hlc and state.writer in (writer, b"")
+        )
+        report = empty_report(route, _PRODUCER, _PRODUCER, max(1, read.seq), stored_ns)
+        return replace(
+            report, reports=((writer, Report().gap(stamped).encode()), *reports), states=(before, after)
+        )
+
+
+def _since_ns(gap: UnfilledGap) -> int:
+    return (gap.hlc >> 16) * 10**6
