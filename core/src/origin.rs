@@ -364,7 +364,7 @@ impl Origin {
     /// Set `ORDERED`, unless the item's time says as much by advancing the only origin of its key.
     #[inline]
     pub fn set_ordered(&mut self) {
-        if self.has(EXPLICIT | SUCCESSOR) || self.others.is_some() {
+        if self.has(EXPLICIT | SUCCESSOR | STAND_IN) || self.others.is_some() {
             self.flags |= ORDERED;
         }
     }

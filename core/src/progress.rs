@@ -19,6 +19,8 @@ pub const REPORT_ENTRIES_MAX: usize = 8192;
 
 /// Maximum number of gaps in a report that apply to all sources of its producer.
 const PRODUCER_GAPS_MAX: usize = 64;
+/// For so long after a superseded report, a reader expects the producer's recomputed results, ns.
+const REPLACED_WITHIN: i64 = 8 * 86_400_000_000_000;
 
 /// Whether an event time is too far ahead of the event's publication, or of its time of storage.
 #[inline]
@@ -272,8 +274,11 @@ impl Report {
     }
 
     /// Return the bytes of a report for a reader that skips the producer's events from `since` on, because a rewind has
-    /// superseded them. No origin passes that time or ends: their replacements follow. None if the bytes are not valid.
-    pub fn limit(bytes: &[u8], since: i64) -> Option<Vec<u8>> {
+    /// superseded them. No origin passes that time or ends, because their replacements are still ahead in the store. None
+    /// if the bytes are not valid.
+    ///
+    /// * `stored`: the report's time of storage
+    pub fn limit(bytes: &[u8], since: i64, stored: i64) -> Option<Vec<u8>> {
         let mut report: Self = postcard::from_bytes(bytes).ok()?;
         report.entries.retain_mut(|(.., news)| match news {
             News::Reached { time, .. } | News::Clock { time, .. } => {
@@ -289,6 +294,8 @@ impl Report {
             News::Writes(_, after) => *after < since,
             other => *other != News::Ended,
         });
+        let ahead = News::Stored(stored.saturating_add(REPLACED_WITHIN));
+        report.entries.insert(0, (0, 0, ahead));
         Some(report.encode())
     }
 

@@ -133,14 +133,13 @@ pub(crate) fn push_progress(
 
 /// Return a progress report of a producer whose events from `since_ns` on are superseded.
 #[pyfunction]
-pub(crate) fn limit_report(py: Python<'_>, data: &[u8], since_ns: i64) -> PyResult<Vec<u8>> {
-    Report::limit(data, since_ns).ok_or_else(|| invalid(py))
-}
-
-/// Let no origin expire before a time of storage.
-#[pyfunction]
-pub(crate) fn keep_origins(graph: &GraphBase, until_ns: i64) {
-    graph.state().engine.keep_origins(until_ns);
+pub(crate) fn limit_report(
+    py: Python<'_>,
+    data: &[u8],
+    since_ns: i64,
+    stored_ns: i64,
+) -> PyResult<Vec<u8>> {
+    Report::limit(data, since_ns, stored_ns).ok_or_else(|| invalid(py))
 }
 
 /// Say when the next events and reports were stored. None: they are live.

@@ -101,10 +101,10 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::event_time::{
-        accept_gaps, end_input, end_report, events_report, install_announcer, keep_origins,
-        limit_report, preload_table, producer_faults, progress_interval, push_progress,
-        set_batch_origins, set_storage_time, shed_state, take_gaps, take_given_times,
-        take_progress, waiting_origins, wants_progress,
+        accept_gaps, end_input, end_report, events_report, install_announcer, limit_report,
+        preload_table, producer_faults, progress_interval, push_progress, set_batch_origins,
+        set_storage_time, shed_state, take_gaps, take_given_times, take_progress, waiting_origins,
+        wants_progress,
     };
     #[pymodule_export]
     use crate::reports::{Gap, Report, event_gap, replayed_since, report_gaps};

@@ -308,11 +308,6 @@ impl Engine {
         }
     }
 
-    /// Wait for all origins until a time of storage, however far behind they are.
-    pub fn keep_origins(&mut self, until: i64) {
-        self.out.keeps_origins_until = until;
-    }
-
     /// Return whether the graph has published events with times of their own on a route since the last call.
     pub fn take_given_times(&mut self, route: usize) -> bool {
         std::mem::take(&mut self.routes[route].has_given_times)

@@ -347,8 +347,6 @@ pub struct Out {
     pub(crate) is_live: bool,
     /// Whether the caller delivers the progress reports of remote producers.
     pub(crate) gets_reports: bool,
-    /// Before this time of storage, no origin expires or becomes stale, ns.
-    pub(crate) keeps_origins_until: i64,
     /// The producer of this graph's own events.
     pub(crate) producer: Tag,
     pub(crate) producer_faults: ProducerFaults,

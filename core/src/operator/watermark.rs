@@ -174,8 +174,6 @@ pub(super) struct Watermarks {
     has_ready: bool,
     /// The time of storage that has made the `READY` keys due. It may also apply to what is due next for them.
     followed: Option<i64>,
-    /// See `Out::keeps_origins_until`.
-    keeps_origins: bool,
     /// The origins whose progress has to be passed on.
     untold: Vec<u64>,
     /// The origins of results whose end has to be passed on, by number. The results that they held back still name them.
@@ -210,7 +208,6 @@ impl Watermarks {
             waiting: BTreeSet::new(),
             has_ready: false,
             followed: None,
-            keeps_origins: false,
             untold: Vec::new(),
             ended: BTreeMap::new(),
             lead: None,
@@ -334,7 +331,6 @@ impl Watermarks {
         {
             self.gap_starts.clear();
         }
-        self.keeps_origins = self.now < out.keeps_origins_until;
     }
 
     /// Return the number of an origin that has sent an item. Its writer is heard before any is given up.

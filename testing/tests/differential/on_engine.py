@@ -14,7 +14,6 @@ import meshfold as mf
 from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.operators.graph_state import GraphState, capture_state, restore_state
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns
-from meshfold_mesh.log.supersessions import KEEP_ORIGINS_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
     STORE_PRODUCER,
@@ -24,7 +23,6 @@ from meshfold_native import (
     batch_events,
     events_report,
     install_announcer,
-    keep_origins,
     limit_report,
     progress_interval,
     push_events,
@@ -349,8 +347,7 @@ class Task:
             if len(own) < len(entry.events) or entry.report:
                 report = entry.report or events_report(entry.events, stored_ns)
                 if until_ns < NEVER:
-                    report = limit_report(report, until_ns)
-                    keep_origins(graph, stored_ns + KEEP_ORIGINS_NS)
+                    report = limit_report(report, until_ns, stored_ns)
                 self._push(entry, report, entry.producer)
             if dice.random() < self._commits or stored_ns > self._committed_ns + COMMIT_NS_MAX:
                 self.commit()

@@ -14,6 +14,8 @@ from testing.tests.differential.plan import DAY_S, LOSSES, Fault, draw_plan
 
 ENGINE_SEEDS = range(1, 301)
 MESH_SEEDS = range(1, 31)
+#: Further seeds that have found faults in the order of timers, and in the writers of a key.
+REWIND_SEEDS = (149, 190)
 
 
 def check(seed: int, *, in_mesh: bool, with_rewinds: bool = False) -> None:
@@ -35,6 +37,11 @@ def check(seed: int, *, in_mesh: bool, with_rewinds: bool = False) -> None:
 def test_the_engine_agrees_with_the_oracle(seeds: range, with_rewinds: bool) -> None:
     for seed in seeds:
         check(seed, in_mesh=False, with_rewinds=with_rewinds)
+
+
+@pytest.mark.parametrize("seed", REWIND_SEEDS)
+def test_the_engine_agrees_with_the_oracle_for_seeds_that_have_failed(seed: int) -> None:
+    check(seed, in_mesh=False, with_rewinds=True)
 
 
 @pytest.mark.parametrize(

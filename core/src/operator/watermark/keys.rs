@@ -27,7 +27,7 @@ pub(super) struct KeyTime {
     pub(super) last: Option<Box<Publication>>,
     /// The last watermark at which it was due although a writer had an open gap.
     pub(super) given_up: Option<i64>,
-    /// See `Arrival::floor`.
+    /// See `Arrival::floor`. It is `UNKNOWN` only until the first result of any kind.
     pub(super) floor: i64,
     /// The watermark at which something is due, and the origin that it waits for.
     due: Option<(i64, u64)>,

@@ -57,7 +57,12 @@ impl Watermarks {
         implies: i64,
         out: &mut Out,
     ) -> Origin {
-        let entry = self.keys.get(key).map(|entry| &entry.state);
+        let mut entry = self.keys.get(key).map(|entry| &entry.state);
+        if entry.is_some_and(|known| known.floor == UNKNOWN) {
+            // Even after a provisional or an early result, the later stages must learn of the key's next writers.
+            self.finalize(key, UNKNOWN + 1);
+            entry = self.keys.get(key).map(|entry| &entry.state);
+        }
         let writers = entry.map_or(&[][..], |known| &known.writers);
         if let Some(origin) = entry.and_then(|known| known.output.as_ref())
             && implies == NOTHING

@@ -129,7 +129,7 @@ impl Watermarks {
                 };
                 let (wait, stated_at) = known.wait;
                 match news {
-                    News::Stored(until) => known.stored_until = until,
+                    News::Stored(until) => known.stored_until = known.stored_until.max(until),
                     News::Waits(ns) if ns >= wait || now.saturating_sub(stated_at) > wait => {
                         known.wait = (ns, now);
                         self.state.wait_max = self.state.wait_max.max(ns);
@@ -365,14 +365,14 @@ impl Watermarks {
         } else {
             newest.min(heard_at)
         };
-        !(is_pending || known.is_merged() || self.keeps_origins || known.id == OriginId::default())
+        !(is_pending || known.is_merged() || known.id == OriginId::default())
             && known.watermark < until.saturating_sub(known.idle_max(wait))
     }
 
     /// Give up the writers that have been silent for too long, and end the idle origins of the others.
     #[inline]
     pub(super) fn expire(&mut self, out: &mut Out) {
-        if self.now >= self.state.expires_at && !self.keeps_origins {
+        if self.now >= self.state.expires_at {
             self.expire_all(out);
         }
     }

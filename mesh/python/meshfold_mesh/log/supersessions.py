@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.supersessions import NEVER, STATE_ID_BYTES, Supersession, Supersessions
 
-__all__ = ("KEEP_ORIGINS_NS", "KnownSupersessions", "state_of", "supersession_of")
-
-#: How long after a superseded progress report, by the time of storage, a reader lets no origin expire. The
-#: origins of that producer stand still until the recomputed results follow.
-KEEP_ORIGINS_NS: Final = 8 * 86_400 * 10**9
+__all__ = ("KnownSupersessions", "state_of", "supersession_of")
 
 
 def state_of(batch: Batch) -> bytes:

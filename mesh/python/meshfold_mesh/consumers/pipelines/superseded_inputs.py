@@ -8,23 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log.supersessions import KEEP_ORIGINS_NS, KnownSupersessions, state_of
+from meshfold_mesh.log.supersessions import KnownSupersessions, state_of
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.gaps import seek_command
 from meshfold_mesh.protocol.supersessions import NEVER, Supersession
-from meshfold_native import clear_recomputed, keep_origins, limit_report
+from meshfold_native import clear_recomputed, limit_report
 
 __all__ = ("SupersededInputs",)
-
-#: Origins expire again this long after the first recomputed results, by when those have reached the present.
-REPLAY_NS: Final = 86_400 * 10**9
 
 
 class SupersededInputs:
@@ -38,7 +35,6 @@ class SupersededInputs:
         self._inputs = [route for route in graph.spec.inputs if route not in graph.spec.ordered_inputs]
         #: called with the state whose recomputed events it skips
         self.on_skipped: Callable[[bytes], object] = len
-        keep_origins(graph.graph, graph.head.keeps_origins_until_ns)
 
     def _record(self, batch: Batch, route: Route[Any]) -> Supersession | None:
         if route in self._graph.spec.ordered_inputs:
@@ -66,16 +62,9 @@ class SupersededInputs:
         :raises DecodeError: if it is not valid
         """
         record = self._record(batch, route)
-        if record is None:
+        if record is None or record.superseded_ns == NEVER:
             return content
-        head = self._graph.head
-        if record.superseded_ns == NEVER:
-            head.keeps_origins_until_ns = min(head.keeps_origins_until_ns, batch.stored_ns + REPLAY_NS)
-        else:
-            head.keeps_origins_until_ns = batch.stored_ns + KEEP_ORIGINS_NS
-            content = limit_report(content, record.superseded_ns)
-        keep_origins(self._graph.graph, head.keeps_origins_until_ns)
-        return content
+        return limit_report(content, record.superseded_ns, batch.stored_ns)
 
     def apply(self) -> int:
         """Apply all known rewinds, because the task replays its inputs.

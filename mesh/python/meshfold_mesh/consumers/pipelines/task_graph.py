@@ -105,8 +105,6 @@ class TaskHeader(msgspec.Struct, array_like=True):
     is_recomputing: bool = False
     #: It changes at the end of a rewind, when the task knows all origins that it still has.
     epoch_seed: bytes = b""
-    #: See `KEEP_ORIGINS_NS`.
-    keeps_origins_until_ns: int = 0
     #: Whether it has to know the times of its unread input, and the routes for which its results wait.
     is_replaying: bool = False
     held: list[str] = []

@@ -52,7 +52,9 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         :param device: what the placeholders of the route stand for
         :raises DecodeError: if it is malformed
         """
-        content = report.meta if superseded_ns == NEVER else limit_report(report.meta, superseded_ns)
+        content = report.meta
+        if superseded_ns < NEVER:
+            content = limit_report(content, superseded_ns, report.stored_ns)
         for gap in report_gaps(content, report.producer, device):
             name = report.producer + gap.id.to_bytes(8)
             self.known.pop(name, None)

@@ -29,14 +29,12 @@ from meshfold_mesh.log.reading.unread_events import (
 )
 from meshfold_mesh.log.subscriptions.incoming import DurableReader
 from meshfold_mesh.log.subscriptions.store_order import StoreOrder
-from meshfold_mesh.log.supersessions import KEEP_ORIGINS_NS
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
     Gap,
     Report,
     batch_times,
-    keep_origins,
     limit_report,
     runs_since,
     set_storage_time,
@@ -155,8 +153,7 @@ class GraphReader(DurableReader):
         try:
             content = report.meta
             if (since_ns := self._log.supersessions.superseded_ns(report)) < NEVER:
-                content = limit_report(content, since_ns)
-                keep_origins(self._graph, report.stored_ns + KEEP_ORIGINS_NS)
+                content = limit_report(content, since_ns, report.stored_ns)
             await self._push_reports(report, [RouteReport(report.route, report.producer, content)])
         except DecodeError:
             self._refusals.reject("batch", self.route.text)
