@@ -274,6 +274,41 @@ async def test_the_last_appended_events_are_a_gap_while_the_store_lacks_them(
     assert (await wait_for_sums(mesh, office, 1, None))[0] == ("tainted" if fate == "lost" else 3)
 
 
+@pytest.mark.parametrize("fate", ["restored", "replaced", "intact"])
+async def test_a_new_consumer_finds_the_lost_events_that_no_outbox_has(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, fate: str
+) -> None:
+    async def publish(litres: int) -> None:
+        for name in ("truck-1", "truck-2"):
+            await mesh.node(name).publish(FLEET.of(name), litres, until="broker")
+        await mesh.advance(5)
+
+    mesh = simulated_mesh
+    mesh.allow_failures("lost")
+    office, *_ = await mesh.start("office", "truck-1", "truck-2")
+    await publish(1)
+    await mesh.stop("truck-1")
+    shutil.copytree(mesh.folder("truck-1"), tmp_path / "image")
+    await mesh.restart("truck-1")
+    await publish(2)
+    if fate == "restored":
+        mesh.kill("truck-1")
+        shutil.rmtree(mesh.folder("truck-1"))
+        shutil.copytree(tmp_path / "image", mesh.folder("truck-1"))
+        await mesh.restart("truck-1")
+    elif fate == "replaced":
+        await mesh.replace("truck-1")
+    await mesh.advance(10)
+    await publish(4)
+    mesh.wipe_broker()
+    await mesh.advance(40)
+    assert bool((await mesh.status()).problems) == (fate != "intact")
+    await summing(FLEET, "2m")(office, asyncio.Event())
+    await mesh.advance(5)
+    assert await wait_for_sums(mesh, office, 1) == [7 if fate == "intact" else "tainted"]
+    assert await wait_for_sums(mesh, office, 1, "truck-2") == [7]
+
+
 async def test_a_full_outbox_and_queue_reject_events_and_lose_none(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -331,8 +331,8 @@ class RouteState(Record, frozen=True):
     #: how many nodes have stored entries
     writers: Count = 0
     expired_writers: Annotated[list[ExpiredWriter], msgspec.Meta(max_length=EXPIRED_WRITERS_MAX)] = []
-    #: whether a writer has used `Node.append`
-    has_appenders: bool = False
+    #: whether a writer has used `Node.append`, or has lost events that its later frames do not follow
+    lacks_positions: bool = False
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""
@@ -376,8 +376,8 @@ class RouteStateQuery(Record, frozen=True):
     site: RouteName = ""
     #: whether to include the `layout` of a route without placeholders
     layout: bool = False
-    #: whether to check the stream first, and include `lost_appends`
-    lost_appends: bool = False
+    #: whether to check the stream first, and include `losses`
+    losses: bool = False
 
 
 class LostRange(Record, frozen=True, array_like=True):
@@ -387,6 +387,8 @@ class LostRange(Record, frozen=True, array_like=True):
     writer: _Tag
     since_ns: Count
     until_ns: Count
+    #: `appended`: the writer has used `Node.append`. `abandoned`: it has continued from an earlier row
+    kind: Literal["published", "appended", "abandoned"]
 
 
 class RouteStateResponse(Record, frozen=True):
@@ -395,8 +397,8 @@ class RouteStateResponse(Record, frozen=True):
     state: RouteState | None
     #: the part of `expired_events` from before the rules sent the route to the query's `site`
     expired_before_link: Count = 0
-    #: the losses of the writers that have used `Node.append`
-    lost_appends: list[LostRange] = []
+    #: what the stream lacks, even if its loss has been accepted
+    losses: list[LostRange] = []
     #: whether the matches of a route with placeholders have too many of those to be listed
     has_more_losses: bool = False
 

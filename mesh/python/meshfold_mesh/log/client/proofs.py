@@ -121,11 +121,11 @@ class Proofs:
             ).state
         return None
 
-    async def lost_appends(self, address: str, timeout_s: float) -> RouteStateResponse | None:
-        """Like `state`, with the appended events that the stream lacks."""
+    async def losses(self, address: str, timeout_s: float) -> RouteStateResponse | None:
+        """Like `state`, with the events that the stream lacks."""
         with contextlib.suppress(MeshfoldError):
             return await self._voters.ask_once(
-                DURABLE_STATE, RouteStateQuery(address, lost_appends=True), timeout_s
+                DURABLE_STATE, RouteStateQuery(address, losses=True), timeout_s
             )
         return None
 

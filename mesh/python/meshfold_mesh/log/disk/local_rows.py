@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import takewhile
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -71,6 +72,10 @@ class RowListener(Protocol):
         ...
 
 
+#: The restores that an outbox remembers.
+IMAGES_MAX: Final = 64
+
+
 class _RowsMetadata(msgspec.Struct):
     #: the last row that was evicted, and when it was written
     evicted: int = 0
@@ -85,6 +90,8 @@ class _RowsMetadata(msgspec.Struct):
     needed_until: dict[bytes, int] = {}
     #: when a restore was last found. The broker has earlier events that the rows lack
     restored_ms: int = 0
+    #: for each restore, the time of the last row of its image
+    images_ms: tuple[int, ...] = ()
 
 
 _METADATA: Final = Codec("outbox.metadata", _RowsMetadata)
@@ -237,10 +244,20 @@ class LocalRows:
         """See `record_restore`. It is 0 if there was none."""
         return self._metadata.restored_ms
 
-    def record_restore(self, found_ms: int) -> None:
-        """Record that the broker has events of this node from before a time, which the rows lack."""
+    def record_restore(self, image_ms: int, found_ms: int) -> None:
+        """Record that the broker has events of this node from between two times, which the rows lack."""
         self._metadata.restored_ms = found_ms
+        self._metadata.images_ms = (*self._metadata.images_ms[1 - IMAGES_MAX :], image_ms)
         self._save_late()
+
+    def until_restore(self, rows: list[Row]) -> list[Row]:
+        """Return the first rows, up to the end of an image.
+
+        The voters would assume that an entry with rows of both sides has the lost rows between them.
+        """
+        later = (image_ms for image_ms in self._metadata.images_ms if rows and image_ms >= rows[0].at_ms)
+        end_ms = min(later, default=None)
+        return rows if end_ms is None else list(takewhile(lambda row: row.at_ms <= end_ms, rows))
 
     def record_evicted(self, gone: OutboxTotals) -> None:
         """Record that the oldest rows were deleted."""

@@ -100,7 +100,7 @@ class Restores:
             image_ms * 10**6, stored_ms * 10**6, (max(me.clock.now_ms(), stored_ms) + 1) * 10**6
         )
         for rows in outboxes:
-            rows.record_restore(restore.found_ns // 10**6)
+            rows.record_restore(image_ms, restore.found_ns // 10**6)
         await outboxes[0].store.write((), {f"restore/{outboxes[0].address.text}": _RESTORE.encode(restore)})
         return restore
 

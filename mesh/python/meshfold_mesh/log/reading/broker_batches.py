@@ -33,7 +33,7 @@ from meshfold_mesh.log.reading.coalescer import FrameCoalescer
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame, StoredFrames
-from meshfold_mesh.log.reading.lost_appends import LostAppends
+from meshfold_mesh.log.reading.lost_entries import LostEntries
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.log.reading.site_frames import SiteFrames
 from meshfold_mesh.protocol.store import FollowResponse
@@ -99,7 +99,7 @@ class BrokerBatches:
         self.deduplicator.gaps.route_state = self.missing.state
         #: the reports that precede the first entry of the current consumer
         self._expired = deque[Batch]()
-        self._lost = LostAppends(offset, routes, proofs)
+        self._lost = LostEntries(offset, routes, proofs)
         self._lasting = lasting
         self._given = routes
         self._routes = RouteFinder(routes)

@@ -279,7 +279,7 @@ class OutboxSender:
         last = min(outbox.sendable, self._refill_until) if sent < self._refill_until else outbox.sendable
         if last <= sent:
             return  # Early sending has ended while the node was offline, so the next row waits for the disk.
-        rows = await outbox.read(sent, last, self._log.jetstream.uplink.entry_bytes)
+        rows = await self._next_rows(sent, last)
         if not rows:
             # An earlier run sent them, and ended before they were on disk.
             await self._end_backlog(last, outbox.declared)
@@ -288,6 +288,13 @@ class OutboxSender:
         *parts, end = await self._store(rows, outbox.declared)
         outbox.acknowledged(
             [*(BrokerReceipt(sent, *part) for part in parts), BrokerReceipt(rows[-1].number, *end)]
+        )
+
+    async def _next_rows(self, after: int, last: int) -> list[Row]:
+        """Return the rows for the next entry."""
+        outbox = self._outbox
+        return outbox.rows.until_restore(
+            await outbox.read(after, last, self._log.jetstream.uplink.entry_bytes)
         )
 
     async def _announce(self, last_row: int, declared: DeclareResponse, *, is_refill: bool = False) -> None:
@@ -370,9 +377,7 @@ class OutboxSender:
             await self._announce(max(outbox.confirmed, outbox.last_batch), declared, is_refill=True)
         first = None
         receipts: list[BrokerReceipt] = []
-        while missing and (
-            rows := await outbox.read(after, outbox.confirmed, self._log.jetstream.uplink.entry_bytes)
-        ):
+        while missing and (rows := await self._next_rows(after, outbox.confirmed)):
             lost = [row for row in rows if not missing.isdisjoint(map(hash, unpack(row.frames)))]
             if lost:
                 first = first or lost[0].number

@@ -507,9 +507,9 @@ class StoreHandlers:
         address = self._require(sender, Action.META_READ, query.route)
         await self._stored.charge(sender, address)
         await self._catalog.lead()
-        if query.lost_appends:
+        if query.losses:
             await self.losses.require_counted()
-            return self._stored.with_lost_appends(address)
+            return self._stored.with_losses(address)
         state = self._stored.state(address.text, layout=query.layout)
         if query.layout and state is not None and state.is_incomplete:
             # A history should not report a gap for entries that have only not been counted again yet.

@@ -56,7 +56,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         is_incomplete=usage.recorded.is_incomplete,
         expired_ns=usage.expired_ns,
         writers=len(usage.last_entries),
-        has_appenders=bool(usage.appenders),
+        lacks_positions=bool(usage.appenders) or usage.recorded.lacks_abandoned_rows,
     )
 
 
@@ -114,24 +114,30 @@ class StoredRoutes:
             is_incomplete=any(usage.recorded.is_incomplete for usage in usages),
         )
 
-    def with_lost_appends(self, address: Address) -> RouteStateResponse:
-        """Return the state of a route, with the appended events that it or its matches lack."""
+    def with_losses(self, address: Address) -> RouteStateResponse:
+        """Return the state of a route, with the events that it or its matches lack."""
         head = self._catalog.head()
         if head is None or not head.losses:
             return RouteStateResponse(self.state(address.text))
         texts = sorted(filter(self._catalog.route, self._catalog.index.matching(address.pattern)))
         lost = [
-            LostRange(text, writer, *times_ns)
+            LostRange(
+                text,
+                writer,
+                since_ns,
+                until_ns,
+                "appended" if writer in usage.appenders else "abandoned" if is_abandoned else "published",
+            )
             for text, usage in zip(texts, map(self._usage, texts), strict=True)
-            for writer in usage.appenders
-            for times_ns in usage.recorded.lost_times(writer)
+            for writer in usage.recorded.writers
+            for since_ns, until_ns, is_abandoned in usage.recorded.lost_times(writer)
         ]
         if address.placeholders and len(lost) > LOST_RANGES_MAX:
             return RouteStateResponse(None, has_more_losses=True)
         if rest := lost[LOST_RANGES_MAX:]:
             times_ns = min(own.since_ns for own in rest), max(own.until_ns for own in rest)
-            lost[LOST_RANGES_MAX:] = [LostRange(address.text, bytes(8), *times_ns)]
-        return RouteStateResponse(self.state(address.text), lost_appends=lost)
+            lost[LOST_RANGES_MAX:] = [LostRange(address.text, bytes(8), *times_ns, "abandoned")]
+        return RouteStateResponse(self.state(address.text), losses=lost)
 
     def _matches(self, pattern: str, partition: Partition | None) -> set[str]:
         matches = self._catalog.index.matching(pattern)

@@ -8,8 +8,9 @@ uses no network and no clock.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
-from itertools import groupby, pairwise
+from itertools import accumulate, groupby, pairwise
 from typing import Final
 
 import msgspec
@@ -146,14 +147,35 @@ class RecordedRows(msgspec.Struct, array_like=True):
         )
         return {writer: events for writer, events in counts if events}
 
-    def lost_times(self, writer: bytes) -> Iterator[tuple[int, int]]:
-        """Yield the ranges of time in ns in which a writer has stored lost events, even accepted ones."""
-        for is_missing, groups in groupby(self.writers.get(writer, ()), lambda group: bool(group.missing)):
-            if lost := [
-                group for group in groups if is_missing and group.lost_rows and group.missing_until_ns
-            ]:
+    def lost_times(self, writer: bytes) -> Iterator[tuple[int, int, bool]]:
+        """Yield the ranges of time in ns in which a writer has stored lost events, even accepted ones.
+
+        Each comes with whether its rows are **abandoned**: the writer has used their numbers again, as it
+        does after a restore, so its later frames do not follow them.
+        """
+        groups = self.writers.get(writer, [])
+        # For each group, the lowest row number of those after it.
+        firsts = [group.rows.first for group in groups[1:]]
+        reused = [*accumulate(reversed(firsts), min, initial=math.inf)][::-1]
+
+        def is_abandoned(index: int) -> bool | None:
+            missing = groups[index].missing
+            return missing[-1][1] >= reused[index] if missing else None
+
+        for kind, indexes in groupby(range(len(groups)), is_abandoned):
+            lost = [
+                group for index in indexes if (group := groups[index]).missing_until_ns and group.lost_rows
+            ]
+            if kind is not None and lost:
                 until_ns = max(group.missing_until_ns for group in lost)
-                yield max(0, min(lost[0].missing_since_ms * 10**6, until_ns) - STAMP_NS), until_ns
+                yield max(0, min(lost[0].missing_since_ms * 10**6, until_ns) - STAMP_NS), until_ns, kind
+
+    @property
+    def lacks_abandoned_rows(self) -> bool:
+        """Whether any of `lost_times` are abandoned."""
+        return self.is_incomplete and any(
+            is_abandoned for writer in self.writers for *_, is_abandoned in self.lost_times(writer)
+        )
 
     @property
     def is_incomplete(self) -> bool:
@@ -214,8 +236,12 @@ class RecordedRows(msgspec.Struct, array_like=True):
     def _merge(self, groups: list[_Group]) -> None:
         """Reduce the groups of a writer to its share."""
         while len(groups) > max(1, GROUPS_MAX // len(self.writers)):
-            durations = [later.last_ns - earlier.first_ns for earlier, later in pairwise(groups)]
-            index = durations.index(min(durations))
+            # A group cannot tell two rows with the same number apart.
+            costs = [
+                (later.rows.first <= earlier.rows.last, later.last_ns - earlier.first_ns)
+                for earlier, later in pairwise(groups)
+            ]
+            index = costs.index(min(costs))
             groups[index].absorb(groups.pop(index + 1))
             groups[index].shorten(self._holes_max)
 

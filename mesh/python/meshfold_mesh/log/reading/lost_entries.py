@@ -1,7 +1,12 @@
-"""`LostAppends`: turns the appended events that the store has lost into gaps.
+"""`LostEntries`: turns the losses of the store that no position reveals into gaps.
 
-The batches of `Node.append` and the HTTP API state no position, and their caller need not return. Only the
-voters know that the last ones are missing. Each gap is reported at the place of its entries in the stream.
+Only the voters know of these events:
+
+- the batches of `Node.append` and the HTTP API, which state no position;
+- those of a writer that the reader does not know, because the store has lost all its earlier entries;
+- those that a node has stored between its disk image and its restore, because it continues from the image.
+
+Each gap is reported at the place of its entries in the stream.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ from meshfold_mesh.log.reading.gap_detector import GAPS_MAX, empty_report
 from meshfold_mesh.protocol.store import FollowResponse, LostRange, RouteStateResponse
 from meshfold_native import Gap, Report
 
-__all__ = ("LostAppends",)
+__all__ = ("LostEntries",)
 
 #: The timeout of a query in seconds, and the pause after one that has failed. The reader continues meanwhile.
 QUERY_S: Final = 3.0
@@ -32,11 +37,11 @@ RETRY_S: Final = 15.0
 #: A refill has ended if no lost event has returned for so many seconds.
 REFILL_PAUSE_S: Final = 1.0
 #: The producer under which an offset keeps these gaps.
-_PRODUCER: Final = b"appended"
+_PRODUCER: Final = b"\xffentries"
 _NO_GAPS: Final = ProducerState()
 
 
-class LostAppends:
+class LostEntries:
     """Those of one reader."""
 
     def __init__(self, offset: ReaderOffset, routes: Sequence[Route[Any]], proofs: Proofs) -> None:
@@ -50,8 +55,8 @@ class LostAppends:
         self._retry_at = 0.0
         #: that of the current query, which a cancellation does not extend
         self._deadline: float | None = None
-        #: the routes without placeholders to which a node has appended
-        self._appended: list[Route[Any]] = []
+        #: the routes without placeholders that may have such losses
+        self._suspects: list[Route[Any]] = []
         #: the losses that are ahead of the reader, with the next one last
         self._ahead: list[tuple[Route[Any], LostRange]] = []
         #: the tags of the routes with gaps that a refill can fill, each with the last entry known not to
@@ -83,13 +88,17 @@ class LostAppends:
         read_ns = max(
             offset.stream_offset.time_ns, offset.since_ns or 0, *(known.stored_ns for known in others)
         )
-        self._appended = []
-        for address, state in following.routes.items():
-            if state.has_appenders and not following.is_bypassed and (route := self._routes.get(address)):
+        self._suspects = []
+        known_tags = {name[:8] for name, state in offset.producers.items() if state.hlc}
+        for address, state in () if following.is_bypassed else following.routes.items():
+            if (route := self._routes.get(address)) is None:
+                continue
+            if state.lacks_positions or state.is_incomplete:
                 self._unchecked.setdefault(self._routes.given(route), read_ns)
-                self._appended += [] if route.placeholders else [route]
-                if self._state(route).gaps:
-                    self._unfilled[route.addr.tag] = 0
+                if not route.placeholders and (state.lacks_positions or route.addr.tag not in known_tags):
+                    self._suspects.append(route)
+            if self._state(route).gaps:
+                self._unfilled[route.addr.tag] = 0
 
     def _state(self, route: Route[Any]) -> ProducerState:
         return self._offset.producers.get(route.addr.tag + _PRODUCER, _NO_GAPS)
@@ -99,7 +108,7 @@ class LostAppends:
             return None
         self._deadline = self._deadline or self._now() + QUERY_S
         left_s = self._deadline - self._now()
-        response = await self._proofs.lost_appends(route.address, left_s) if left_s > 0 else None
+        response = await self._proofs.losses(route.address, left_s) if left_s > 0 else None
         self._deadline = None
         if response is None:
             self._retry_at = self._now() + RETRY_S
@@ -114,18 +123,18 @@ class LostAppends:
             del self._unchecked[given]
             if response.has_more_losses:
                 # Only a route with placeholders has so many. Its matches are queried one by one.
-                self._unchecked |= dict.fromkeys(self._appended, read_ns)
+                self._unchecked |= dict.fromkeys(self._suspects, read_ns)
                 continue
             self._ahead = [
                 item for item in self._ahead if given not in (item[0], self._routes.given(item[0]))
             ]
             partition = self._offset.partitions.get(self._routes.given(given).address)
-            for lost in response.lost_appends:
+            for lost in response.losses:
                 route = self._routes.get(lost.route)
                 if (
                     route is not None
                     and (partition is None or partition.has(route.addr))
-                    and lost.writer != self._own_tag
+                    and (lost.writer != self._own_tag or lost.kind == "abandoned")
                     and lost.until_ns > read_ns
                     and all(gap.until_ns != lost.until_ns for gap in self._state(route).gaps)
                 ):
@@ -135,11 +144,12 @@ class LostAppends:
 
     async def report_before(self, entry: StreamMessage | None) -> Batch | None:
         """Return the next report before an entry, or before the end of the stream. It is safe to cancel."""
-        if self._ahead and (entry is None or entry.time_ns > self._ahead[-1][1].since_ns):
+        while self._ahead and (entry is None or entry.time_ns > self._ahead[-1][1].since_ns):
             route, lost = self._ahead.pop()
-            gap = UnfilledGap(lost.since_ns // 10**6 << 16, "lost", lost.until_ns, ((lost.writer, 0),))
-            self._unfilled[route.addr.tag] = 0
-            return self._report(route, gap, is_filled=False)
+            if lost.kind != "published" or not self._producers_of(route, lost.writer):
+                gap = UnfilledGap(lost.since_ns // 10**6 << 16, "lost", lost.until_ns, ((lost.writer, 0),))
+                self._unfilled[route.addr.tag] = 0
+                return self._report(route, gap, is_filled=False, has_origins=lost.kind != "appended")
         return await self._fill(entry) if entry is not None and entry.is_refilled else None
 
     async def _fill(self, entry: StreamMessage) -> Batch | None:
@@ -154,18 +164,32 @@ class LostAppends:
                 # The voters forget a loss when its events would have expired.
                 if (age_s is None or _since_ns(gap) > entry.time_ns - age_s * 1e9) and not any(
                     lost.since_ns <= gap.until_ns and _since_ns(gap) <= lost.until_ns
-                    for lost in response.lost_appends
+                    for lost in response.losses
                 ):
                     return self._report(route, gap, is_filled=True)
-            if remaining == (response.lost_appends, response.state.lost_events):
+            if remaining == (response.losses, response.state.lost_events):
                 self._unfilled[route.addr.tag] = response.state.newest.seq
                 break
-            remaining = response.lost_appends, response.state.lost_events
+            remaining = response.losses, response.state.lost_events
             await asyncio.sleep(REFILL_PAUSE_S)
         return None
 
-    def _report(self, route: Route[Any], gap: UnfilledGap, *, is_filled: bool) -> Batch:
-        """Add or fill a gap, whose only end names its writer."""
+    def _producers_of(self, route: Route[Any], writer: bytes) -> list[bytes]:
+        """Return the known producers whose frames a node may have stored."""
+        tag = route.addr.tag
+        return [
+            name[8:]
+            for name, state in self._offset.producers.items()
+            if name[:8] == tag and state.hlc and state.writer in (writer, b"")
+        ]
+
+    def _report(
+        self, route: Route[Any], gap: UnfilledGap, *, is_filled: bool, has_origins: bool = False
+    ) -> Batch:
+        """Add or fill a gap, whose only end names its writer.
+
+        :param has_origins: whether the lost events may have origins that the reader does not know
+        """
         offset = self._offset
         tag = route.addr.tag
         ((writer, _),) = gap.ends
@@ -178,15 +202,11 @@ class LostAppends:
         if not gaps:
             del self._unfilled[tag]
         # Events that the node has stamped have no origin. Those with their own times can be much older.
-        stamped = Gap(
-            "lost", _since_ns(gap), gap.until_ns, scope="all", id=gap.until_ns + 1, is_filled=is_filled
-        )
+        producers = self._producers_of(route, writer)
+        since_ns = None if has_origins and not producers else _since_ns(gap)
+        stamped = Gap("lost", since_ns, gap.until_ns, scope="all", id=gap.until_ns + 1, is_filled=is_filled)
         timed = Report().gap(Gap("lost", None, gap.until_ns, id=gap.until_ns, is_filled=is_filled)).encode()
-        reports = tuple(
-            (name[8:], timed)
-            for name, state in offset.producers.items()
-            if name[:8] == tag and state.hlc and state.writer in (writer, b"")
-        )
+        reports = tuple((producer, timed) for producer in producers)
         report = empty_report(route, _PRODUCER, _PRODUCER, max(1, read.seq), stored_ns)
         return replace(
             report, reports=((writer, Report().gap(stamped).encode()), *reports), states=(before, after)
