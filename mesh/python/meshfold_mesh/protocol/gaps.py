@@ -27,7 +27,7 @@ _CAUSES: Final = {
         f"{LATE_FIX}, or a rewind drops them again",
     ),
     "late_version": ("a version of a table came after events that it may apply to", ""),
-    "dead_letter": ("events became dead letters", ""),
+    "dead_letter": ("events became dead letters", "fix their cause first, or a rewind fails for them again"),
     "dropped": ("a stage dropped events without a table row, or beyond `items_max`", ""),
     "state_limit": (
         "results stopped waiting at the limit of their state",

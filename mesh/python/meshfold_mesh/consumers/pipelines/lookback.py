@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import string
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 
@@ -47,11 +48,18 @@ _CLOCKED_TEMPLATES: Final = frozenset(
 )
 #: Stages of actors that only compare an event with the previous ones of its key.
 _COMPARING: Final = frozenset(["dedupe", "distinct", "hysteresis", "with_key"])
-#: Upper bounds of the length of calendar windows, allowing for daylight saving time.
-_CALENDAR_HOURS: Final = {"hour": 2, "day": 26, "week": 7 * 24 + 2, "month": 31 * 24 + 2}
-_YEAR_HOURS: Final = 367 * 24
+#: The most days that each unit of a calendar window has, and the hours that daylight saving time can add.
+_CALENDAR_DAYS: Final = {"d": 1, "w": 7, "mo": 31, "q": 92, "y": 366}
+_SAVING_HOURS: Final = 2
 #: The aggregates that use the last value before their window, however old it is.
 _METERS: Final = ("increase", "time_weighted_mean")
+
+
+def _calendar_ns(every: str) -> int:
+    """Return an upper bound of the length of calendar windows, such as `3mo`."""
+    unit = every.lstrip(string.digits)
+    hours = int(every.removesuffix(unit)) * _CALENDAR_DAYS[unit] * 24 + _SAVING_HOURS
+    return min(hours * 3600 * 10**9, END_OF_TIME_NS)
 
 
 def _of_stage(stage: StageInfo, *, with_meters: bool = True) -> int:
@@ -62,7 +70,7 @@ def _of_stage(stage: StageInfo, *, with_meters: bool = True) -> int:
             forms = [forms]
         if with_meters and any(form and form.get("what") in _METERS for form in forms):
             return END_OF_TIME_NS
-        return int(config.get("width") or _CALENDAR_HOURS.get(config["every"], _YEAR_HOURS) * 3600 * 10**9)
+        return int(config.get("width") or _calendar_ns(config["every"]))
     if stage.kind in _PACING:
         return int(stage.config.get("ns", 0))
     return 0 if stage.kind in (*STATELESS, ANNOUNCER, "first_result") else END_OF_TIME_NS
