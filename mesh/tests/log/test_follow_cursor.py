@@ -11,7 +11,7 @@ from meshfold_mesh.log.offset import PassedCount, ReaderOffset
 from meshfold_mesh.log.subscriptions.cursor import decode_cursor, encode_cursor
 
 ORDERS = mf.route("shop/sales/orders", int, retention="1d")
-PASSED = PassedCount("generation", 1, 2, 3, 4, (2**64 - 1, 6))
+PASSED = PassedCount("generation", 1, 2, 4, (2**64 - 1, 6))
 
 
 def round_trip(passed: PassedCount) -> PassedCount:
@@ -23,7 +23,12 @@ def test_a_cursor_keeps_the_count_of_passed_events() -> None:
     assert round_trip(PASSED) == PASSED
 
 
-@pytest.mark.parametrize("forged", [{"events": -1}, {"unclaimed": 2**63}, {"recovered": (1, -1)}])
+def test_a_cursor_keeps_the_expired_events_that_no_position_has_shown() -> None:
+    cursor = encode_cursor(ORDERS, ReaderOffset(unclaimed={ORDERS.address: 3}))
+    assert decode_cursor(ORDERS, cursor).unclaimed == {ORDERS.address: 3}
+
+
+@pytest.mark.parametrize("forged", [{"events": -1}, {"seq": 2**63}, {"recovered": (1, -1)}])
 def test_a_count_out_of_range_is_rejected(forged: dict[str, object]) -> None:
     with pytest.raises(WiringError, match="not a cursor"):
         round_trip(replace(PASSED, **forged))

@@ -1,4 +1,4 @@
-"""The gaps of a reader agree with the set of events that it lacks, through losses, refills and crashes."""
+"""The gaps and the counts of a reader agree with the events that it lacks, through losses and crashes."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader
-from meshfold_mesh.log.offset import ReaderOffset, UnfinishedRange
+from meshfold_mesh.log.offset import RUNS_MAX, ReaderOffset, UnfinishedRange
 from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.gap_detector import REFILL_NS
+from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_security import Header, Opened
 
 ROUTE = mf.route("edge/line/count", int, retention="1d")
@@ -61,7 +62,7 @@ class Reader:
 
     def _read(self, frame: Opened) -> Batch | None:
         deduplicator = Deduplicator(self.offset, lambda *_: None, lasting=False)
-        deduplicator.gaps.keeps_states = True
+        deduplicator.gaps.reads_progress = True
         return deduplicator.add(self.entry, ROUTE, frame, b"")
 
     def read(self, frame: Opened, after_ns: int = 1) -> None:
@@ -119,3 +120,81 @@ def test_exactly_the_missing_events_are_in_gaps(order: str, seed: int) -> None:
     reader.read(writer.frame(1), REFILL_NS)
     assert not reader.is_missing
     reader.compare(lost)
+
+
+class CountingReader:
+    """Saves its offset, and sometimes crashes before it has finished a batch.
+
+    :param kind: only a pipeline reads progress reports, and finds the gaps of unfinished batches again
+    """
+
+    def __init__(self, chance: random.Random, kind: str, since_ns: int) -> None:
+        self.chance = chance
+        self.is_pipeline = kind == "pipeline"
+        self.offset = ReaderOffset(since_ns=since_ns)
+        self.entry = StreamMessage(0, 100 * SECOND, "", b"", {}, 0)
+        self.recovered = 0
+        self.delivered = 0
+
+    def _read(self, frame: Opened) -> Batch | None:
+        deduplicator = Deduplicator(self.offset, lambda *_: None)
+        deduplicator.gaps.reads_progress = self.is_pipeline
+        if (batch := deduplicator.add(self.entry, ROUTE, frame, b"")) is None:
+            return None
+        self.recovered += batch.recovered
+        return MissingEvents(self.offset, [ROUTE]).explain(batch)
+
+    def read(self, frame: Opened) -> None:
+        self.entry = self.entry._replace(seq=self.entry.seq + 1, time_ns=self.entry.time_ns + 1)
+        if self.chance.random() < 0.3 and (batch := self._read(frame)):
+            events = [UnfinishedRange(batch.source, batch.first_seq, batch.last_seq, batch.seq)]
+            self.offset = self.offset.without(self.offset.stream_offset, events[: batch.count]).copy()
+            if self.is_pipeline:
+                self.offset.restore_producers([batch])
+        if batch := self._read(frame):
+            self.delivered += batch.count - batch.seen
+
+
+def events_in(frames: list[Opened]) -> int:
+    return sum(frame.header.n_events for frame in frames)
+
+
+@pytest.mark.parametrize("since_ns", [0, 1])
+@pytest.mark.parametrize("kind", ["handler", "pipeline"])
+def test_each_missing_event_is_missed_once_and_recovered_once(kind: str, since_ns: int) -> None:
+    for seed in range(60):
+        chance = random.Random(seed)
+        writer = Writer()
+        reader = CountingReader(chance, kind, since_ns)
+        for _ in range(chance.randrange(3)):
+            # These precede the reader's start.
+            writer.frame(2)
+        stored = [writer.frame(1)]
+        reader.read(stored[0])
+        lost: list[Opened] = []
+        for step in range(30):
+            if chance.random() < 0.4:
+                writer.restart()
+            frame = writer.frame(chance.randrange(kind == "handler", 4))
+            if step < 29 and chance.random() < 0.3:
+                lost.append(frame)
+                continue
+            stored.append(frame)
+            reader.read(frame)
+            reader.read(chance.choice(stored))
+            assert (reader.offset.missed, reader.recovered) == (events_in(lost), 0), seed
+        missed = events_in(lost)
+        chance.shuffle(lost)
+        while lost:
+            stored.append(lost.pop())
+            reader.read(stored[-1])
+            reader.read(chance.choice(stored))
+            assert (reader.offset.missed, reader.recovered) == (missed, missed - events_in(lost)), seed
+            assert reader.delivered == events_in(stored), seed
+        writer.restart()
+        reader.read(writer.frame(1))
+        assert reader.offset.missed == missed, seed
+        (state,) = reader.offset.producers.values()
+        assert {gap.cause for gap in state.gaps} <= {"before_start"}, seed
+        # Besides the newest runs: the times of the others, and the run after the gap at the start.
+        assert len(reader.offset.sources) <= RUNS_MAX + 2, seed

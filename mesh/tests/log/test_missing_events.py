@@ -124,8 +124,9 @@ async def test_a_offset_forgets_earlier_runs_and_still_knows_their_events(
     assert values(events) == list(range(runs))
 
 
-async def test_a_lost_run_is_delivered_if_it_returns_after_many_later_runs(
-    simulated_mesh: SimulatedMesh,
+@pytest.mark.parametrize("is_accepted", [False, True])
+async def test_a_lost_run_is_missed_until_it_returns_after_many_later_runs(
+    simulated_mesh: SimulatedMesh, is_accepted: bool
 ) -> None:
     mesh = simulated_mesh
     mesh.allow_failures()
@@ -140,12 +141,40 @@ async def test_a_lost_run_is_delivered_if_it_returns_after_many_later_runs(
     for seq in range(ends[0], ends[1]):
         stream.remove(seq + 1)
     await mesh.advance(40)
+    if is_accepted:
+        await mesh.command("route purge --lost --yes")
     events: list[Event[Any]] = []
-    consume(office, events)
+    handler = consume(office, events)
     await mesh.until(lambda: len(events) == runs - 1)
+    assert handler.counters["dropped"] == {"link_loss": 1}
     await run_producer(mesh, [runs])
     await mesh.until(lambda: runs in values(events))
     assert values(events) == [0, *range(2, runs), 1, runs]
+    assert (handler.counters["dropped"], handler.counters["recovered"]) == ({}, 1)
+
+
+async def test_expired_events_count_once_if_the_broker_loses_data_before_their_producer_returns(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    _, office = await mesh.start("edge", "office")
+    shared = await run_producer(mesh, [0], retention="1m")
+    consume(office, [])
+    await shared.reached("processed")
+    await mesh.stop("office")
+    await run_producer(mesh, [1, 2, 3], retention="1m")
+    await mesh.advance(90)
+    await mesh.stop("edge")
+    events: list[Event[Any]] = []
+    consume(await mesh.start("office"), events)
+    await mesh.advance(5)
+    mesh.wipe_broker()
+    await mesh.advance(30)
+    shared = await run_producer(mesh, [4], retention="1m")
+    await shared.reached("processed")
+    (row,) = (await mesh.command("consumer ls --json", check=False)).json["consumers"]
+    assert (values(events), row["missed"]) == ([4], 3)
 
 
 async def test_a_refilled_run_that_expires_unread_is_counted(simulated_mesh: SimulatedMesh) -> None:
@@ -163,3 +192,29 @@ async def test_a_refilled_run_that_expires_unread_is_counted(simulated_mesh: Sim
         handler = consume(await mesh.restart("office"), [])
         await mesh.advance(5)
         assert handler.counters["dropped"] == dropped
+
+
+async def test_a_reader_at_another_site_counts_the_events_of_an_expired_run(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    centre = await mesh.add_site("centre")
+    await mesh.start("edge")
+    await mesh.link(centre, routes=["edge/>"], options='retention = "1h"')
+    mirror = COUNTS.at_site("local")
+    events: list[Event[Any]] = []
+    shared = await run_producer(mesh, [0])
+    await shared.reached("replicated")
+    consume(await centre.start("office"), events, mirror)
+    await mesh.until(lambda: events)
+    await centre.stop("office")
+    with mesh.disconnect("relay"):
+        shared = await run_producer(mesh, range(5))
+    await shared.reached("replicated")
+    await mesh.skip("2h")
+    await mesh.advance(15)
+    shared = await run_producer(mesh, [6])
+    await shared.reached("replicated")
+    handler = consume(await centre.start("office"), events, mirror)
+    await mesh.until(lambda: len(events) > 1)
+    assert (values(events), handler.counters["dropped"]) == ([0, 6], {"expired": 5})

@@ -40,15 +40,18 @@ class Batch(msgspec.Struct, frozen=True):
     token: int = 0
     #: Number of leading events that are duplicates from an earlier batch.
     seen: int = 0
-    #: Number of events missing before this batch, and the entry that holds the last events before the gap.
+    #: Number of events of its producer that are missing before this batch or report. See `GapDetector`.
     missed: int = 0
+    #: The entry that holds the last events that the reader had of the same incarnation.
     previous_seq: int = 0
     #: Why those events are missing.
     loss_reason: str = "link_loss"
     #: Whether later events of the same incarnation arrived first.
     late: bool = False
     #: Whether the batch is late because it was missing, rather than left unfinished by an earlier run.
-    is_recovered: bool = False
+    was_missing: bool = False
+    #: how many of its events an earlier batch or report has counted in `missed`
+    recovered: int = 0
     #: how many of its events were counted as expired before their producer stored them again
     resent: int = 0
     #: The writer's hybrid logical clock when it signed the batch.
@@ -121,7 +124,7 @@ class Batch(msgspec.Struct, frozen=True):
     def part(self, start: int, stop: int) -> Batch:
         """Return the events from index `start` up to, but not including, `stop`.
 
-        `seen`, `missed` and `resent` are 0 in the result.
+        `seen`, `missed`, `recovered` and `resent` are 0 in the result.
 
         :raises DecodeError: if the sections are malformed or contain too few events
         """
@@ -139,5 +142,6 @@ class Batch(msgspec.Struct, frozen=True):
             payload=payload,
             seen=0,
             missed=0,
+            recovered=0,
             resent=0,
         )

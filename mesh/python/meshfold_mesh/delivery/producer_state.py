@@ -1,4 +1,4 @@
-"""`ProducerState`: how far a reader of progress reports has followed one producer of a durable route."""
+"""`ProducerState`: how far a reader has followed one producer of a durable route."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ class UnfilledGap(msgspec.Struct, array_like=True, frozen=True):
     ends: tuple[tuple[bytes, int], ...]
     #: the time of storage until which results wait for them; 0 if they do not
     awaited_until_ns: int = 0
+    #: a timestamp of the last run that the reader had before it; 0 if there is none
+    since_hlc: int = 0
 
 
 class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -43,3 +45,8 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     events: int = 0
     #: whether it has continued from an earlier position, and has not yet checked for a restore
     may_repeat: bool = False
+    #: Whether the reader counts the events that are missing after `seq`. It does not count those that it
+    #: has skipped, or that precede its start.
+    is_counted: bool = False
+    #: the events that were counted as missed, and have not arrived since
+    missing: int = 0

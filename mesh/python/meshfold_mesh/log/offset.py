@@ -147,7 +147,7 @@ class SequenceRanges(msgspec.Struct, array_like=True):
 class PassedCount(msgspec.Struct, array_like=True, frozen=True):
     """The number of a route's events that a reader has passed, counted in the same way as by the voters.
 
-    The reader uses it to determine how many events it has never seen.
+    It gives the reader's lag, and the events that have expired unread.
     """
 
     #: The generation of the stream. It is empty for a reader that started before the route was stored.
@@ -155,8 +155,6 @@ class PassedCount(msgspec.Struct, array_like=True, frozen=True):
     #: the last entry that is counted, and the events of all entries up to it
     seq: int
     events: int
-    #: expired events that are counted as missed, and that no gap in the numbers has shown yet
-    unclaimed: int = 0
     #: when the entry `seq` was stored; 0 if that is not known
     time_ns: int = 0
     #: `ExpiredRun.hlc` and the number of the last event that was recovered from that run
@@ -216,6 +214,8 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     route_offsets: dict[bytes, StreamOffset] = {}
     #: when it was first used, by the reader's clock. Later events that it lacks do not precede its start
     began_ns: int = 0
+    #: by address: expired events that are in `missed`, and that no position has shown as missing yet
+    unclaimed: dict[str, int] = {}
 
     def check_invariants(self) -> None:
         """Assert that the numbers of each source are valid, and that the counts are within their bounds."""
@@ -243,11 +243,19 @@ class ReaderOffset(msgspec.Struct, array_like=True):
                 del producers[other]
 
     def restore_producers(self, unfinished: Sequence[Batch]) -> None:
-        """Undo the effect of some last batches on `producers`, so that the next reader finds their gaps."""
+        """Undo the effect of some last batches on `producers`, so that the next reader finds their gaps.
+
+        It counts the missed events in those again. Call this on the result of `without`.
+        """
         for batch in reversed(unfinished):
             name = batch.route.addr.tag + batch.producer
             if batch.states is not None and name in self.producers:
-                self.producers[name] = batch.states[0]
+                before, after = batch.states
+                if batch.count and self.has(batch.source, batch.first_seq, batch.first_seq):
+                    # No gap is found before a batch that was begun.
+                    before = msgspec.structs.replace(before, missing=after.missing)
+                self.missed = max(0, self.missed - max(0, after.missing - before.missing))
+                self.producers[name] = before
 
     def has_passed(self, report: Batch) -> bool:
         """Return whether a progress report comes before this offset, at the broker or in an outbox.
@@ -292,12 +300,23 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     def compact_earlier_runs(self, source: bytes) -> None:
         """Keep the numbers of the newest runs of a source's producer,
         and of the others only the time that they cover.
+
+        The runs next to an unfilled gap are kept, and its time is left out, so that its events are not
+        mistaken for duplicates if they arrive.
         """
+        gaps = [gap for gap in self.producers.get(source[:16], ProducerState()).gaps if gap.ends]
         runs = [(seen.last_hlc, other) for other, seen in self.sources.items() if other[:16] == source[:16]]
         for _, other in sorted(runs)[:-RUNS_MAX]:
-            if other != source and (seen := self.sources.pop(other)).last_hlc:
+            seen = self.sources[other]
+            if other == source or any(
+                gap.since_hlc <= seen.last_hlc and seen.first_hlc <= gap.hlc for gap in gaps
+            ):
+                continue
+            del self.sources[other]
+            if seen.last_hlc:
                 times = self.touch(source[:8] + EARLIER_RUNS + source[8:16])
-                times.add(min(times.last or seen.first_hlc, seen.first_hlc), seen.last_hlc)
+                is_adjacent = times.last and all(gap.hlc <= times.last for gap in gaps)
+                times.add(min(times.last, seen.first_hlc) if is_adjacent else seen.first_hlc, seen.last_hlc)
 
     def without(self, stream_offset: StreamOffset, unfinished: Sequence[UnfinishedRange]) -> ReaderOffset:
         """Return a copy that continues at an earlier entry, and lacks some events.
@@ -328,6 +347,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             ahead=dict(self.ahead),
             reports=dict(self.reports),
             producers=dict(self.producers),
+            unclaimed=dict(self.unclaimed),
         )
 
     def finished(self, route: Route[Any]) -> PassedCount | None:
@@ -376,7 +396,10 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             sources=own,
             missed=self.missed,
             ahead=dict.fromkeys(self.ahead, 0),
-            producers=dict(self.producers),
+            producers={
+                name: msgspec.structs.replace(state, is_counted=False, missing=0)
+                for name, state in self.producers.items()
+            },
             began_ns=self.began_ns,
             partitions=self.partitions,
         )

@@ -234,11 +234,9 @@ class HandlerInputs:
     def _count_gaps(self, batch: Batch) -> None:
         if batch.missed:
             self._drop(batch, batch.loss_reason, batch.missed)
-        if batch.resent:
-            self._state.counters["recovered"] += batch.resent
-        if batch.is_recovered:
-            self._drop(batch, "link_loss", -batch.count)
-            self._state.counters["recovered"] += batch.count - batch.seen
+        if batch.recovered or batch.resent:
+            self._state.counters["recovered"] += batch.recovered + batch.resent
+            self._dropped["link_loss"] -= self.accounts.recover(batch)
 
     def _offer(self, opened: OpenBatch, pending: set[int], events: list[Event[Any]]) -> StoredTicket:
         self._state.dead.remove_those_of(events)

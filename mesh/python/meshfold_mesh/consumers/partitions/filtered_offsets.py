@@ -58,6 +58,7 @@ def _with_routes(offset: ReaderOffset, addresses: Collection[Address], *, keep: 
         offset,
         sources={source: seen for source, seen in offset.sources.items() if (source[:8] in tags) == keep},
         passed={text: count for text, count in offset.passed.items() if (text in texts) == keep},
+        unclaimed={text: count for text, count in offset.unclaimed.items() if (text in texts) == keep},
         again=[entry for entry in offset.again if (entry[0] in tags) == keep],
         first_keys={text: epochs for text, epochs in offset.first_keys.items() if (text in texts) == keep},
         producers={name: state for name, state in offset.producers.items() if (name[:8] in tags) == keep},
@@ -70,6 +71,7 @@ def _joined(offset: ReaderOffset, parts: Sequence[ReaderOffset]) -> ReaderOffset
     for part in parts:
         joined.sources |= part.sources
         joined.passed |= part.passed
+        joined.unclaimed |= part.unclaimed
         joined.again += [entry for entry in part.again if entry not in offset.again]
         joined.first_keys |= part.first_keys
         joined.producers |= part.producers

@@ -101,7 +101,9 @@ class LocalPartitions:
         report = None
         if usable and partitioner.reads_progress:
             report = events_report([event for part in usable for event in part.events], batch.stored_ns)
-        is_for_all = bool(letters or batch.missed or batch.late or batch.has_reader_reports)
+        is_for_all = bool(
+            letters or batch.missed or batch.recovered or batch.late or batch.has_reader_reports
+        )
         return SplitBatch(
             batch, stream_offset, decoded._replace(items=letters), shares, is_for_all, report, usable
         )

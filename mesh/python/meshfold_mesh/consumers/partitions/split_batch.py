@@ -59,9 +59,7 @@ class SplitBatch:
         shares = {number: without_events(items, earlier) for number, items in self.shares.items()}
         return replace(
             self,
-            batch=structs.replace(
-                self.batch.without_reader_reports(), seen=seq - self.batch.first_seq, missed=0, resent=0
-            ),
+            batch=self._batch_from(seq),
             common=self.common._replace(items=without_events(self.common.items, earlier)),
             shares={number: items for number, items in shares.items() if items},
         )
@@ -70,10 +68,15 @@ class SplitBatch:
         """Return only the progress, for a partition that has already received its events, which end before
         `seq`.
         """
-        batch = structs.replace(
-            self.batch.without_reader_reports(), seen=seq - self.batch.first_seq, missed=0, resent=0
+        return SplitBatch(self._batch_from(seq), self.stream_offset, DecodedBatch([]), {}, report=self.report)
+
+    def _batch_from(self, seq: int) -> Batch:
+        batch = self.batch.without_reader_reports()
+        recovered = min(batch.recovered, max(0, batch.last_seq + 1 - seq))
+        states = batch.states and (batch.states[1], batch.states[1])
+        return structs.replace(
+            batch, seen=seq - batch.first_seq, missed=0, recovered=recovered, resent=0, states=states
         )
-        return SplitBatch(batch, self.stream_offset, DecodedBatch([]), {}, report=self.report)
 
 
 def without_events(items: Sequence[WorkItem], numbers: range | set[int]) -> list[WorkItem]:
@@ -104,7 +107,6 @@ def without_batches(offset: ReaderOffset, batches: Sequence[tuple[Batch, StreamO
     )
     # The next reader finds these gaps again.
     before.restore_producers([batch for batch, _ in batches if batch.seen < batch.count or batch.is_progress])
-    before.missed = max(0, before.missed - sum(batch.missed for batch, _ in unread if batch.previous_seq))
     return before
 
 

@@ -259,6 +259,8 @@ class TaskInputs(ABC):
     def _push_report(self, batch: Batch, content: bytes) -> None:
         """Deliver what the reader reports about a batch, and then any progress of its producer."""
         self._graph.set_input_time(batch.stored_ns)
+        if batch.is_progress and batch.missed:
+            self._accounts[self._routes.given(batch.route)].of(batch).drop(batch.loss_reason, batch.missed)
         if batch.has_reader_reports:
             rewind = self._graph.rewind
             if rewind is not None and not rewind.is_reset:
@@ -614,11 +616,9 @@ class TaskInputs(ABC):
         self._unreadable = self.reader.unreadable
         if batch.is_refilled and usable and self._graph.spec.ordered_inputs:
             self._graph.counters["reordered"] += usable
-        if batch.resent:
-            self._graph.counters["recovered"] += batch.resent
-        if batch.is_recovered:
-            self._graph.counters["recovered"] += batch.count - batch.seen
-            account.drop("link_loss", batch.seen - batch.count)
+        if batch.recovered or batch.resent:
+            self._graph.counters["recovered"] += batch.recovered + batch.resent
+            accounts.recover(batch)
         # An unusable event leaves `delivered` when it gets its dead letter, or is skipped.
         account.offered += usable + unusable
         account.delivered += usable + unusable

@@ -93,7 +93,7 @@ class BrokerBatches:
         self._proofs = proofs
         self.entries = entries
         self.deduplicator = Deduplicator(offset, reject, lasting=lasting)
-        self.deduplicator.gaps.keeps_states = progress
+        self.deduplicator.gaps.reads_progress = progress
         self.missing = MissingEvents(offset, routes, reads_outboxes=reads_outboxes)
         self.deduplicator.awaits_refill = self.missing.awaits_refill
         self.deduplicator.gaps.route_state = self.missing.state
@@ -372,19 +372,21 @@ class BrokerBatches:
             return None
 
     def _explained(self, batch: Batch | None) -> Batch | None:
-        if batch is None or not self._lasting or batch.schema_id in _WITHOUT_EVENTS:
+        if batch is None or not self._lasting or (batch.schema_id in _WITHOUT_EVENTS and not batch.missed):
             return batch
         self.missing.reach(batch.route, batch.seq)
         return self.missing.recover(self.missing.explain(batch))
 
     async def _query_if_missing(self, route: Route[Any], opened: Opened) -> None:
         """Query the voters if events may be missing before a frame. At a gap, they also check the route."""
+        header = opened.header
+        has_events = header.schema_id not in _WITHOUT_EVENTS
         # A reader of ranges skips events on purpose.
-        if opened.header.schema_id in _WITHOUT_EVENTS or isinstance(self.entries, RangeReader):
+        if not (has_events or self._lasting) or isinstance(self.entries, RangeReader):
             return
-        seen = self.deduplicator.previous(route, opened)
-        if seen is not None and seen.last:
-            if opened.header.first_seq > seen.last + 1:
+        seen, is_ahead = self.deduplicator.previous(route, opened)
+        if has_events and seen is not None and seen.last:
+            if header.first_seq > seen.last + 1:
                 await self._query(route, ASK_S, seen.entry_seq)
-        elif self._lasting and self._now() - self._asked_at >= NEW_RUN_S:
+        elif self._lasting and (is_ahead or (has_events and self._now() - self._asked_at >= NEW_RUN_S)):
             await self._query(route, ASK_S)

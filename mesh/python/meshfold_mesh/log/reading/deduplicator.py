@@ -26,7 +26,6 @@ from meshfold_mesh.log.reading.gap_detector import GapDetector
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.frame import Flags
-from meshfold_security.replay import SEQ_GAP_MAX
 
 __all__ = ("Deduplicator", "chunk_of")
 
@@ -59,9 +58,9 @@ class Deduplicator:
         #: the number of the last entry that was read
         self.entry_seq = 0
         self._furthest_ns = offset.furthest[0]
-        #: by source: the numbers among which an earlier run has left events unfinished
+        #: by source: the first number that an earlier run has left unfinished, and the last timestamp it read
         self._unfinished = {
-            source: range(seen.unfinished, seen.last + 1)
+            source: (seen.unfinished, seen.last_hlc)
             for source, seen in offset.sources.items()
             if seen.unfinished
         }
@@ -71,9 +70,9 @@ class Deduplicator:
         self._broker_reports: dict[bytes, int] = {}
         #: the tag of this node, if its outboxes are read
         self.own_tag = b""
-        self.gaps = GapDetector(offset)
+        self.gaps = GapDetector(offset, lasting=lasting)
         #: Returns whether the store has lost events of a route. The time that evicted runs cover could
-        #: include those, so none are evicted then.
+        #: include those of a producer that states no position, so none are evicted then.
         self.awaits_refill: Callable[[Route[Any]], bool] = lambda _: False
         self._chunks = Reassembler()
         self._entries_since_chunk = 0
@@ -137,11 +136,16 @@ class Deduplicator:
             if is_forged and self.on_forged_key is not None:
                 self.on_forged_key(header)
 
-    def previous(self, route: Route[Any], opened: Opened) -> SequenceRanges | None:
-        """Return what the reader has of the run of a frame. A chunk does not show its producer id."""
+    def previous(self, route: Route[Any], opened: Opened) -> tuple[SequenceRanges | None, bool]:
+        """Return what the reader has of the run of a frame, and whether the frame's position is ahead of it.
+
+        A chunk shows neither its producer id nor its position.
+        """
         header = opened.header
         envelope = EntryHeader() if header.kind is FrameKind.CHUNK else EntryHeader.unwrap(opened.meta)[0]
-        return self.offset.sources.get(route.addr.tag + b"".join(envelope.ids(header)))
+        source = route.addr.tag + b"".join(envelope.ids(header))
+        is_ahead = self.gaps.is_ahead(source[:16], envelope.position, header.first_seq)
+        return self.offset.sources.get(source), is_ahead
 
     def whole(self, route: Route[Any], opened: Opened) -> Opened | None:
         """Return a frame that has a whole batch. For a chunk, return its batch if that is complete now."""
@@ -218,19 +222,23 @@ class Deduplicator:
         self.duplicates += known
         if known == header.n_events:
             return None
-        # A writer chooses its numbers, and the sum of all gaps must fit into the 64 bits of a checkpoint.
-        missed = min(max(0, first - highest - 1), SEQ_GAP_MAX) if highest else 0
+        unfinished, read_hlc = self._unfinished.get(source, (0, 0))
+        is_repeated = 0 < unfinished <= last and header.hlc <= read_hlc
         batch = replace(
             batch,
             seen=known,
-            missed=missed,
             previous_seq=previous_seq,
             late=last < highest,
-            is_recovered=last < highest and last not in self._unfinished.get(source, ()),
+            was_missing=last < highest and not is_repeated,
         )
-        batch = self.gaps.check(batch, envelope.position, writer, opened.sender.name)
-        # A reader that began in the middle does not want the earlier events, even if they are stored again.
-        seen.add(1 if self.offset.since_ns and not highest else first, last)
+        batch = self.gaps.check(batch, envelope.position, writer, opened.sender.name, is_repeated=is_repeated)
+        if self.offset.since_ns and not highest:
+            # A reader that began in the middle does not want the earlier events, even if they are stored
+            # again. It does want those that it has missed since.
+            unwanted = first - 1 - (batch.states[1].missing if batch.states else 0)
+            if unwanted > 0:
+                seen.add(1, unwanted)
+        seen.add(first, last)
         seen.entry_seq = entry.seq
         seen.is_skipped = False
         return batch

@@ -3,8 +3,12 @@
 It need not know why events are missing. The cause only decides whether results wait for them, and whether the
 gap is reported. This module uses no network and no clock.
 
-A reader of progress reports keeps a `ProducerState` for each producer, so that it finds a gap once, and
-notices when it is filled. Other readers need only the sequence numbers.
+It also counts the events in each gap as `Batch.missed`, and those that fill one as `Batch.recovered`. A
+producer that states no position continues from its previous sequence number, so only the gaps inside its runs
+show.
+
+A reader keeps a `ProducerState` for each producer, so that it finds a gap once, and notices when it is
+filled. One that neither saves its offset nor reads progress reports needs only the sequence numbers.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import Gap, Report, batch_times, replayed_since
+from meshfold_security.replay import SEQ_GAP_MAX
 
 __all__ = ("GAPS_MAX", "REFILL_NS", "GapDetector", "empty_report")
 
@@ -69,12 +74,16 @@ def _is_awaited(gaps: tuple[UnfilledGap, ...]) -> bool:
 
 
 class GapDetector:
-    """The gaps of one reader."""
+    """The gaps of one reader.
 
-    def __init__(self, offset: ReaderOffset) -> None:
+    :param lasting: whether the offset is saved
+    """
+
+    def __init__(self, offset: ReaderOffset, *, lasting: bool) -> None:
         self._offset = offset
-        #: whether it fills `ReaderOffset.producers`
-        self.keeps_states = False
+        self._lasting = lasting
+        #: whether the reader gets progress reports
+        self.reads_progress = False
         #: returns what the voters have last said about the route with an address
         self.route_state: Callable[[str], RouteState | None] = lambda _: None
         #: whether the current frame has overtaken earlier ones on a link
@@ -84,11 +93,29 @@ class GapDetector:
         #: the producers whose predecessors were looked up, which takes a pass over all
         self._successors: set[bytes] = set()
 
-    def check(self, batch: Batch, position: ProducerPosition | None, writer: bytes, signer: str) -> Batch:
+    def is_ahead(self, name: bytes, position: ProducerPosition | None, first_seq: int) -> bool:
+        """Return whether a frame's position is beyond that of its producer, named by route tag + producer."""
+        known = self._offset.producers.get(name, _UNKNOWN)
+        if position is None or not known.is_counted:
+            return False
+        return (
+            position.earlier_events + (position.seq if position.incarnation else first_seq - 1) > known.events
+        )
+
+    def check(
+        self,
+        batch: Batch,
+        position: ProducerPosition | None,
+        writer: bytes,
+        signer: str,
+        *,
+        is_repeated: bool = False,
+    ) -> Batch:
         """Return a new batch or a report with its gaps. Call it before its numbers are added to the offset.
 
         :param writer: see `ProducerState`
         :param signer: the name of that node
+        :param is_repeated: whether an earlier run of the reader has read it, and has not finished it
         """
         offset = self._offset
         name = batch.route.addr.tag + batch.producer
@@ -98,26 +125,30 @@ class GapDetector:
             previous = position.incarnation, position.seq
         if not batch.count and (position is None or batch.hlc <= before.hlc):
             # It states no position, or is a repetition.
-            if before is _UNKNOWN and self.keeps_states:
+            if before is _UNKNOWN and self.reads_progress:
                 offset.set_producer(name, ProducerState(writer, name=signer))
             return batch
         gaps = before.gaps
         is_late = False
         if previous != (before.incarnation, before.seq) or gaps or before.skipped:
-            batch, gaps, is_late = self._compare(batch, position, previous, before)
-        if not self.keeps_states:
+            batch, gaps, is_late = self._compare(batch, position, previous, before, is_repeated=is_repeated)
+        missing = min(before.missing + batch.missed - batch.recovered, EVENTS_MAX)
+        # Callers of the HTTP API can be many, and their sequence numbers suffice until they have a gap.
+        has_state = position is not None or before.hlc or batch.missed
+        if not (self.reads_progress or (self._lasting and has_state)):
             if before.skipped:
                 del offset.producers[name]
             return batch
         if is_late:
-            after = replace(before, gaps=gaps)
+            after = replace(before, gaps=gaps, missing=missing)
         else:
             last = (batch.incarnation, batch.last_seq) if batch.count else previous
             events = 0 if position is None else position.earlier_events + previous[1]
             may_repeat = before.may_repeat or (events < before.events and batch.hlc > before.hlc)
             if batch.count:
                 events += batch.last_seq - (previous[1] if previous[0] == batch.incarnation else 0)
-                if may_repeat := may_repeat and position is not None and position.is_unchecked:
+                may_repeat = may_repeat and position is not None and position.is_unchecked
+                if may_repeat and self.reads_progress:
                     batch = replace(batch, gaps=(*batch.gaps, *_repeats(batch)))
             events = min(max(0, events), EVENTS_MAX)
             after = ProducerState(
@@ -129,36 +160,67 @@ class GapDetector:
                 name=signer,
                 events=events,
                 may_repeat=may_repeat,
+                is_counted=True,
+                missing=missing,
             )
         offset.set_producer(name, after)
         return replace(batch, states=(before, after))
 
     def _compare(
-        self, batch: Batch, position: ProducerPosition | None, previous: _Event, before: ProducerState
+        self,
+        batch: Batch,
+        position: ProducerPosition | None,
+        previous: _Event,
+        before: ProducerState,
+        *,
+        is_repeated: bool,
     ) -> tuple[Batch, tuple[UnfilledGap, ...], bool]:
         """Return the batch with its gaps, the unfilled gaps, and whether newer events have preceded it."""
         source = batch.route.addr.tag + batch.producer + previous[0]
         is_lacking = bool(previous[1]) and not (
             batch.seen or self._offset.has(source, previous[1], previous[1])
         )
-        index = next((index for index, gap in enumerate(before.gaps) if _is_inside(batch, gap)), None)
-        if index is not None:
+        is_next = batch.incarnation == before.incarnation and batch.first_seq > before.seq and not batch.late
+        inside = (index for index, gap in enumerate(before.gaps) if not is_next and _is_inside(batch, gap))
+        recovered = 0 if is_repeated else min(batch.count - batch.seen, before.missing)
+        if (index := next(inside, None)) is not None:
             gaps, changes = _fill(before.gaps, index, batch, previous if is_lacking else None)
-        elif batch.late:
-            return batch, before.gaps, True
+            if before.gaps[index].cause == "lost":
+                batch = replace(batch, recovered=recovered)
+        elif batch.late or _precedes(batch, before, is_repeated=is_repeated):
+            return replace(batch, recovered=recovered), before.gaps, True
         else:
             gaps = tuple(self._after_waiting(gap, batch) for gap in before.gaps if gap.ends)
             # After a crash, the broker can have more than the producer's disk.
             is_lacking &= not (previous[0] == before.incarnation and previous[1] <= before.seq)
+            if is_lacking and (missed := self._count(source, position, previous, before)):
+                batch = replace(batch, missed=missed)
             # Without a position, a run can begin with any number.
             is_lacking &= position is not None or batch.missed > 0
             new_gap = self._find(batch, position, previous if is_lacking else None, before)
             changes = () if new_gap is None else (_gap(new_gap),)
             if new_gap is not None and new_gap.ends:
                 gaps = (*gaps[1 - GAPS_MAX :], new_gap)
-        if self.keeps_states and _is_awaited(gaps) != _is_awaited(before.gaps):
+        if self.reads_progress and _is_awaited(gaps) != _is_awaited(before.gaps):
             batch = replace(batch, is_missing=_is_awaited(gaps))
         return replace(batch, gaps=changes) if changes else batch, gaps, index is not None
+
+    def _count(
+        self, source: bytes, position: ProducerPosition | None, previous: _Event, before: ProducerState
+    ) -> int:
+        """Return the events after the reader's position, up to `previous`. It is 0 if it has no position."""
+        seen = self._offset.sources.get(source)
+        highest = 0 if seen is None or seen.is_skipped else seen.last
+        if before.is_counted and before.incarnation == previous[0]:
+            highest = max(highest, before.seq)
+        if highest:
+            events = previous[1] - highest
+        elif before.is_counted and position is not None:
+            events = position.earlier_events + previous[1] - before.events
+        else:
+            events = 0
+        # A writer chooses its numbers, and the sum of all gaps must fit into the 64 bits of a checkpoint.
+        return min(max(0, events), SEQ_GAP_MAX)
 
     def _after_waiting(self, gap: UnfilledGap, batch: Batch) -> UnfilledGap:
         is_over = 0 < gap.awaited_until_ns < batch.stored_ns and not (self.has_overtaken or batch.is_refilled)
@@ -177,21 +239,24 @@ class GapDetector:
         if lacking is None or before.skipped:
             return UnfilledGap(batch.hlc, before.skipped, until_ns, ())
         state = self.route_state(batch.route.address)
-        passed = offset.passed.get(batch.route.address)
         is_lost = bool(
             before.hlc
             or batch.missed
-            or (passed is not None and passed.unclaimed)
+            or offset.unclaimed.get(batch.route.address)
             or (state is not None and state.is_incomplete)
             or 0 < offset.began_ns < until_ns
-            or (not self.keeps_states and self._has_other_run(batch))
+            or (not self.reads_progress and self._has_other_run(batch))
         )
         if not (is_lost or self.has_overtaken):
             return UnfilledGap(batch.hlc, "before_start", until_ns, () if offset.since_ns else (lacking,))
         gone_ns = max(offset.since_ns or 0, 0 if state is None else state.expired_ns)
         is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < before.stored_ns))
         awaited_ns = batch.stored_ns + REFILL_NS if is_awaited else 0
-        return UnfilledGap(batch.hlc, "lost" if is_lost else "before_start", until_ns, (lacking,), awaited_ns)
+        name = batch.route.addr.tag + batch.producer
+        runs = (seen for source, seen in offset.sources.items() if source[:16] == name and seen.ranges)
+        since_hlc = max((seen.last_hlc for seen in runs), default=0) if before.hlc else 0
+        cause = "lost" if is_lost else "before_start"
+        return UnfilledGap(batch.hlc, cause, until_ns, (lacking,), awaited_ns, since_hlc)
 
     def _has_other_run(self, batch: Batch) -> bool:
         source = batch.source
@@ -211,13 +276,13 @@ class GapDetector:
     def skip(self, name: bytes, cause: str) -> None:
         """Record that events of a producer, named by route tag + producer, were passed and not returned."""
         state = self._offset.producers.get(name) or ProducerState(name[8:])
-        self._offset.set_producer(name, replace(state, skipped=cause))
+        self._offset.set_producer(name, replace(state, skipped=cause, is_counted=False))
 
     def with_replay(self, report: Batch, signer: str, producer_id: ProducerId | None) -> Batch:
         """If a report says that its producer replays, apply that to those of earlier nodes with its name."""
         name = report.route.addr.tag + report.producer
         if (
-            not self.keeps_states
+            not self.reads_progress
             or name in self._successors
             or (since_ns := replayed_since(report.meta)) is None
         ):
@@ -269,7 +334,9 @@ class GapDetector:
         """
         offset = self._offset
         passed = offset.passed.get(route.address)
-        has_missed = passed is not None and (passed.unclaimed or passed.events < state.expired_events)
+        has_missed = route.address in offset.unclaimed or (
+            passed is not None and passed.events < state.expired_events
+        )
         for writer in state.expired_writers:
             known = offset.producers.get(route.addr.tag + writer.producer, _UNKNOWN)
             time_ns = writer.last.time_ns
@@ -302,6 +369,15 @@ def _repeats(batch: Batch) -> Iterator[Gap]:
     with contextlib.suppress(DecodeError):
         *_, first_ns, last_ns = batch_times(batch.meta)
         yield Gap("repeat", first_ns, min(last_ns, signed_ns + CLOCK_SKEW_NS))
+
+
+def _precedes(batch: Batch, state: ProducerState, *, is_repeated: bool) -> bool:
+    """Return whether the reader has followed the producer beyond the events of a batch."""
+    if not (batch.count and state.is_counted):
+        return False
+    if batch.incarnation == state.incarnation:
+        return batch.last_seq <= state.seq
+    return is_repeated and batch.hlc < state.hlc
 
 
 def _is_inside(batch: Batch, gap: UnfilledGap) -> bool:

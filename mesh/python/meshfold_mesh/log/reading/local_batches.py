@@ -359,7 +359,8 @@ class LocalBatches:
             name = _source(route, opened)[:16]
             if not deduplicator.has_report_from_broker(name, opened.header.hlc):
                 return False, None
-        return True, deduplicator.add(_frame(reader, row, b"").entry, route, opened, b"")
+        report = deduplicator.add(_frame(reader, row, b"").entry, route, opened, b"")
+        return True, self._broker.missing.count_own(report) if report and report.missed else report
 
     def _lacks_earlier_events(self, route: Route[Any], opened: Opened) -> bool:
         """Other nodes may have written a part of the numbers of a producer id."""

@@ -1,12 +1,13 @@
-"""Counts the events that a reader will never receive, and determines why.
+"""Adds the events that a reader will never receive to `ReaderOffset.missed`, and determines why.
 
-A gap in the sequence numbers reveals only what is missing inside a run of a producer. The end of a run, or a
-whole run, can expire without leaving a gap. The voters therefore count all events of a route, and the reader
-counts those that it has passed. The difference is what the reader has missed.
+`GapDetector` counts them from the positions of their producers. That takes a frame before them and one after
+them, and events can expire without either. The voters therefore count all events of a route, and the reader
+counts those that it has passed. What has expired beyond that is missed at once, and is **unclaimed** until a
+position shows the same events as missing.
 
-Invariant: `ReaderOffset.missed` counts each missing event once, regardless of which method detected it. If
-the broker loses data, the voters restart their count, and it is a lower bound until the reader has caught up.
-An event that was stored twice can be missed twice.
+Invariant: an event that both have found counts once. An unclaimed event may be a copy, because the voters
+cannot read positions. If the broker loses data, the voters restart their count, and it is a lower bound until
+the reader has caught up.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.offset import PassedCount, ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import FollowResponse, RouteState
-from meshfold_security.replay import SEQ_GAP_MAX
 
 __all__ = ("MissingEvents",)
 
@@ -131,6 +131,7 @@ class MissingEvents:
                 del offset.passed[address]
                 offset.first_keys.pop(address, None)
                 offset.ahead.pop(address, None)
+                offset.unclaimed.pop(address, None)
                 tag = parse_address(address).tag
                 offset.producers = {
                     name: state for name, state in offset.producers.items() if name[:8] != tag
@@ -191,8 +192,16 @@ class MissingEvents:
         offset.missed += events
         if events:
             self._unseen[address] += events
-        if (passed := offset.passed.get(address)) is not None:
-            offset.passed[address] = replace(passed, unclaimed=passed.unclaimed + events)
+            offset.unclaimed[address] = offset.unclaimed.get(address, 0) + events
+
+    def _claim(self, address: str, events: int) -> int:
+        """Remove up to this many events from the unclaimed ones. Return how many there were."""
+        unclaimed = self._offset.unclaimed.pop(address, 0)
+        if unclaimed > events:
+            self._offset.unclaimed[address] = unclaimed - events
+        claimed = min(events, unclaimed)
+        self._unseen[address] = max(0, self._unseen[address] - claimed)
+        return claimed
 
     def _take_ahead(self, address: str, events: int) -> int:
         """Return how many of the next events at the broker were read from an outbox."""
@@ -203,7 +212,7 @@ class MissingEvents:
         return taken
 
     def count_own(self, batch: Batch) -> Batch:
-        """Record a batch that was read from an outbox. Return it as `explain` does."""
+        """Record a batch or a report that was read from an outbox. Return it as `explain` does."""
         offset = self._offset
         address = batch.route.address
         missed = offset.missed
@@ -299,7 +308,7 @@ class MissingEvents:
         """Return a batch with the number of its events that were counted as expired. Each counts once."""
         address = batch.route.address
         passed = self._offset.passed.get(address)
-        if passed is None or not passed.unclaimed or batch.late:
+        if passed is None or address not in self._offset.unclaimed or batch.late or batch.recovered:
             return batch
         state = self._states.get(address)
         run = state.expired_run if state is not None and state.expired_seq < batch.seq else None
@@ -309,35 +318,32 @@ class MissingEvents:
         if passed.recovered is not None and passed.recovered[0] == run.hlc:
             after = max(after, passed.recovered[1])
         last = min(batch.first_seq + batch.count - 1, run.last_seq)
-        if (events := min(last - after, passed.unclaimed)) <= 0:
+        if last <= after:
             return batch
-        unclaimed = passed.unclaimed - events
-        self._offset.passed[address] = replace(passed, unclaimed=unclaimed, recovered=(run.hlc, last))
-        self._unseen[address] = max(0, self._unseen[address] - events)
+        events = self._claim(address, last - after)
+        self._offset.passed[address] = replace(passed, recovered=(run.hlc, last))
         return replace(batch, resent=events)
 
     def explain(self, batch: Batch) -> Batch:
-        """Count the events that are missing before a batch. Return it with their number and the reason."""
+        """Count the events that are missing before a batch or a report. Return it with the reason."""
+        if not batch.missed:
+            return batch
         address = batch.route.address
         offset = self._offset
         state = self._states.get(address)
-        if state is None or state.expired_seq <= batch.previous_seq:
-            offset.missed += batch.missed
-            return batch
-        passed = offset.passed.get(address)
-        unclaimed = 0 if passed is None else passed.unclaimed
-        is_overtaken = address in self._overtaken
-        missed = batch.missed
-        if not batch.previous_seq:
-            # A run may begin with any number, so its first events are missing only if some have
-            # expired unread.
-            missed = min(batch.first_seq - 1, SEQ_GAP_MAX if is_overtaken else unclaimed)
-        if not missed:
-            return batch
-        claimed = min(missed, unclaimed)
-        offset.missed += missed - claimed
-        self._unseen[address] = max(0, self._unseen[address] - claimed)
-        if passed is not None:
-            events = passed.events + (missed - claimed if is_overtaken else 0)
-            offset.passed[address] = replace(passed, events=events, unclaimed=unclaimed - claimed)
-        return replace(batch, missed=missed, loss_reason="expired")
+        has_expired = state is not None and _follows_expiry(batch, state)
+        claimed = self._claim(address, batch.missed) if has_expired or state is None else 0
+        offset.missed += batch.missed - claimed
+        if has_expired and address in self._overtaken and (passed := offset.passed.get(address)) is not None:
+            offset.passed[address] = replace(passed, events=passed.events + batch.missed - claimed)
+        return replace(batch, loss_reason="expired") if has_expired or claimed else batch
+
+
+def _follows_expiry(batch: Batch, state: RouteState) -> bool:
+    """Return whether events have expired that were stored after the previous frame of a batch's producer."""
+    if batch.route.local or 0 < batch.previous_seq < state.expired_seq:
+        return True
+    if batch.states is None or not (before := batch.states[0]).hlc:
+        return False
+    # The report of an expired writer advances only `stored_ns`.
+    return min(before.stored_ns, (before.hlc >> 16) * 10**6) <= state.expired_ns

@@ -60,7 +60,9 @@ class Seeker:
             if self.start is not None:
                 self._skip(self.start[0], self.start[0].count)
             self.start = (
-                replace(batch, seen=max(batch.seen, first - batch.first_seq), missed=0, resent=0),
+                replace(
+                    batch, seen=max(batch.seen, first - batch.first_seq), missed=0, recovered=0, resent=0
+                ),
                 stream_offset,
             )
             return since != "last" and self._finish(log_reader)

@@ -96,6 +96,19 @@ class Accounts:
                 self._forgotten(*oldest)
         return account
 
+    def recover(self, batch: Batch) -> int:
+        """Take back the loss of the events that a batch has recovered. Return how many were counted here.
+
+        The batch that has shown them as missing can be of a later incarnation.
+        """
+        left = batch.recovered
+        if left:
+            left += self.of(batch).drop("link_loss", -left)
+            for (producer, _), account in self._accounts.items():
+                if producer == batch.producer:
+                    left += account.drop("link_loss", -left)
+        return batch.recovered - left
+
     def withdraw_pending(self) -> None:
         """Take back the offer of all pending events, because the reader continues elsewhere."""
         for account in self._accounts.values():

@@ -35,6 +35,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     passed: PassedCount | None
     ahead: Count
     rows: dict[str, tuple[Count, Count]]
+    unclaimed: Count
 
 
 _CURSOR: Final = Codec("log.follow_cursor", _Cursor)
@@ -57,6 +58,7 @@ def encode_cursor(route: Route[Any], offset: ReaderOffset, skips_until_ns: int |
         offset.passed.get(route.address),
         max(0, offset.ahead.get(route.address, 0)),
         offset.rows,
+        offset.unclaimed.get(route.address, 0),
     )
     return cursor_text(_CURSOR.encode(cursor), (route.address, skips_until_ns))
 
@@ -82,4 +84,5 @@ def decode_cursor(route: Route[Any], text: str, skips_until_ns: int | None = Non
         {} if cursor.passed is None else {route.address: cursor.passed},
         rows=cursor.rows,
         ahead={route.address: cursor.ahead} if cursor.ahead else {},
+        unclaimed={route.address: cursor.unclaimed} if cursor.unclaimed else {},
     )

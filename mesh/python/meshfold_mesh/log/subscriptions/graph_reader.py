@@ -108,6 +108,8 @@ class GraphReader(DurableReader):
 
         :raises SchemaMismatch: if the route does not read their schema
         """
+        if batch.missed:
+            self._drop(batch, batch.loss_reason, batch.missed)
         if batch.has_reader_reports and self._reads_progress:
             await self._push_reports(
                 batch, [RouteReport(batch.route, *report) for report in batch.reader_reports()]
@@ -118,10 +120,7 @@ class GraphReader(DurableReader):
             await self._take_report(batch)
 
     async def _take_events(self, batch: Batch) -> None:
-        if batch.missed:
-            self._drop(batch, batch.loss_reason, batch.missed)
-        if batch.late:
-            self._drop(batch, "link_loss", -batch.count)
+        self._dropped["link_loss"] -= self._accounts.recover(batch)
         done = batch.seen
         try:
             await self._report_skipped(batch)
