@@ -49,6 +49,8 @@ pub enum Cause {
     Retired,
     /// The reader has found a break in their positions.
     Lost,
+    /// A state was rebuilt without them. Such a gap has a writer of its own, which has no events.
+    Rebuild,
     /// A version of a table came after events that it applies to. This is reported, and taints nothing.
     LateVersion,
 }
@@ -141,9 +143,11 @@ impl Gap {
         self.since <= last && first <= self.until
     }
 
-    /// Forget its times, because a stage gives the items other ones.
+    /// Forget its times, because a stage gives the items other ones. That of a rebuild keeps them: no event would end it.
     pub fn retime(&mut self) {
-        (self.since, self.until) = (AT_WATERMARK, self.until.max(AT_NEXT_EVENT));
+        if self.cause != Cause::Rebuild {
+            (self.since, self.until) = (AT_WATERMARK, self.until.max(AT_NEXT_EVENT));
+        }
     }
 
     /// Include another gap. The result has a new id, so that filling one of the two does not remove it.

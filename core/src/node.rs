@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::event::EventId;
+use crate::gap::Cause;
 use crate::operator::Position;
 use crate::operator::flow::{Flow, Keying, Updates, may_drop, selects};
 use crate::operator::gap_effect::GapEffect;
@@ -484,8 +485,16 @@ impl Stage {
         if self.beat_at(port).is_none() {
             return Hop::Stop;
         }
-        if let (News::Gap(gap), true) = (&mut progress.news, out.is_durable()) {
-            self.gaps.set(port, progress.origin.writer(), gap);
+        if let News::Gap(gap) = &mut progress.news {
+            // A rebuilt filter, such as `deadband`, takes a key without retained events for a new one.
+            let is_recorded = if gap.cause == Cause::Rebuild && progress.origin.is_local() {
+                self.kind != "with_key"
+            } else {
+                out.is_durable()
+            };
+            if is_recorded {
+                self.gaps.set(port, progress.origin.writer(), gap);
+            }
         }
         self.flow.adjust(&mut progress.news, out);
         if let News::Gap(gap) = &mut progress.news {

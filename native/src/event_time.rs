@@ -11,7 +11,7 @@ use meshfold_core::batch;
 use meshfold_core::engine::Engine;
 use meshfold_core::event::{Event as Inner, Tag};
 use meshfold_core::origin::{ANY_SOURCE, BOUNDED, BY_DEVICE, BY_KEY, NONE, OriginId};
-use meshfold_core::progress::Report;
+use meshfold_core::progress::{News, Progress, Report};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -129,6 +129,46 @@ pub(crate) fn push_progress(
         error(py, "DecodeError", what, "", ("reason", "batch"))
     })?;
     act(py, graph, |engine| engine.push_progress(route, &all))
+}
+
+/// Deliver a gap of a rebuilt state to the readers of a route, or only to one operator. Its keys get the `device`.
+///
+/// * `source`: its writer, in this graph
+#[pyfunction]
+pub(crate) fn push_rebuild_gap(
+    graph: &GraphBase,
+    r: &Bound<'_, RouteBase>,
+    operator: Option<u32>,
+    gap: &Gap,
+    source: u64,
+    device: Option<&str>,
+) -> PyResult<()> {
+    let py = r.py();
+    let route = graph.index(py, r)?;
+    let mut news = News::Gap(gap.0.clone());
+    if let Some(device) = device {
+        news.set_device(device);
+    }
+    let origin = OriginId {
+        source,
+        ..OriginId::default()
+    };
+    let progress = Progress {
+        origin,
+        epoch: 0,
+        news,
+    };
+    act(py, graph, |engine| {
+        engine.push_rebuild_gap(route, operator, &progress)
+    })
+}
+
+/// Set `Announcer::rebuilt_since`.
+#[pyfunction]
+pub(crate) fn set_rebuilt_since(graph: &GraphBase, number: u32, since_ns: Option<i64>) {
+    if let Some((announcer, _)) = graph.state().engine.announcer(number) {
+        announcer.rebuilt_since = since_ns;
+    }
 }
 
 /// Return a progress report of a producer whose events from `since_ns` on are superseded.

@@ -102,9 +102,9 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::event_time::{
         accept_gaps, end_input, end_report, events_report, install_announcer, limit_report,
-        preload_table, producer_faults, progress_interval, push_progress, set_batch_origins,
-        set_storage_time, shed_state, take_gaps, take_given_times, take_progress, waiting_origins,
-        wants_progress,
+        preload_table, producer_faults, progress_interval, push_progress, push_rebuild_gap,
+        set_batch_origins, set_rebuilt_since, set_storage_time, shed_state, take_gaps,
+        take_given_times, take_progress, waiting_origins, wants_progress,
     };
     #[pymodule_export]
     use crate::reports::{Gap, Report, event_gap, replayed_since, report_gaps};
@@ -156,7 +156,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::records::RecordCodec;
     #[pymodule_export]
-    use crate::replay::{renumber_batch, runs_since, taint_batch};
+    use crate::replay::{first_partial, renumber_batch, runs_since, taint_batch};
     #[pymodule_export]
     use crate::retained::{
         keys_evicted, newest, newest_in_batch, pack_newest, retain, retention_of, unpack_retained,

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use meshfold_core::event::{Event, ParentRange, Tag};
+use meshfold_core::registry::STATE_PARTIAL;
 use meshfold_core::{batch, taint};
 use pyo3::prelude::*;
 
@@ -93,6 +94,19 @@ pub(crate) fn renumber_batch(
         &events.filter_map(renumber).collect::<Vec<_>>(),
         batch::level_of(meta),
     ))
+}
+
+/// Return the index of the first event of a batch that is tainted `STATE_PARTIAL`, and whose time is at most `until_ns`.
+#[pyfunction]
+pub(crate) fn first_partial(py: Python<'_>, meta: &[u8], until_ns: i64) -> PyResult<Option<usize>> {
+    let mut first = None;
+    let visit = |row: batch::scan::Row<'_>| {
+        if row.taints & STATE_PARTIAL != 0 && row.time <= until_ns {
+            first.get_or_insert(row.index);
+        }
+    };
+    batch::scan::each(meta, visit).map_err(|_| invalid(py))?;
+    Ok(first)
 }
 
 /// Add taints to the events in the metadata section of a batch whose time is at most `until_ns`.

@@ -24,6 +24,8 @@ pub struct Row<'a> {
     pub key: Option<&'a str>,
     /// Whether its trace is recorded.
     pub sampled: bool,
+    /// Its taints.
+    pub taints: u64,
     seq: u64,
     record: &'a [u8],
     previous: Times,
@@ -41,16 +43,18 @@ pub fn each<'a>(meta: &'a [u8], mut visit: impl FnMut(Row<'a>)) -> Result<(), Ba
         if has & HAS_ORIGIN == 0 {
             times.published = 0;
         }
+        let mut taints = 0;
         let key = match has {
             0 => None,
             HAS_KEY => Some(m.borrowed_text()?),
-            _ => key_among_fields(&mut m, has, &mut times.published)?,
+            _ => key_among_fields(&mut m, has, &mut times.published, &mut taints)?,
         };
         visit(Row {
             index,
             time: times.device,
             key,
             sampled: has & SAMPLED != 0,
+            taints,
             seq,
             record,
             previous,
@@ -99,6 +103,7 @@ fn key_among_fields<'a>(
     m: &mut Reader<'a>,
     has: u64,
     published: &mut i64,
+    taints: &mut u64,
 ) -> Result<Option<&'a str>, BatchError> {
     if has & !HAS_ALL != 0 {
         return Err(BatchError("unknown field"));
@@ -124,7 +129,7 @@ fn key_among_fields<'a>(
         skip_parents(m)?;
     }
     if has & HAS_TAINTS != 0 {
-        m.uint()?;
+        *taints = m.uint()?;
     }
     if has & HAS_TRACE != 0 {
         m.take(16)?;

@@ -252,6 +252,21 @@ impl Engine {
         }
     }
 
+    /// Deliver a gap of a rebuilt state to the readers of a route, or only to one node. `take_gaps` does not return it.
+    pub fn push_rebuild_gap(&mut self, route: usize, reader: Option<u32>, gap: &Progress) {
+        self.expect_gaps();
+        self.settle_leads();
+        let Some(reader) = reader else {
+            return self.line_up_progress(route, gap);
+        };
+        for place in 0..self.routes[route].edges.len() {
+            let id = self.routes[route].edges[place];
+            if matches!(self.edges[&id].kind, Kind::Port(node, ..) if node == reader) {
+                self.line_up(id, Arriving::Progress(Box::new(gap.clone())));
+            }
+        }
+    }
+
     /// Return the gaps that have entered the graph or were found in it since the last call.
     pub fn take_gaps(&mut self) -> Vec<(WriterId, Gap)> {
         std::mem::take(&mut self.out.gaps)

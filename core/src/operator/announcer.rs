@@ -10,7 +10,7 @@ use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, WAIT_MAX, Water
 use super::{BuildError, Item, Operator, Out, Table, load, save};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
-use crate::gap::Gap;
+use crate::gap::{Cause, Gap};
 use crate::origin::{OriginId, WriterId};
 use crate::progress::{News, Progress, REPORT_ENTRIES_MAX, Report};
 
@@ -51,6 +51,9 @@ pub struct Announcer {
     has_reported: bool,
     /// The last `News::Waits` of this run.
     reported_wait: i64,
+    /// The time from which results are published from a state that this graph rebuilds. The earlier ones are kept, so the
+    /// gaps of the rebuild do not apply to them. None if those gaps apply to no result.
+    pub rebuilt_since: Option<i64>,
 }
 
 pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
@@ -67,6 +70,7 @@ pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
         has_events: false,
         has_reported: false,
         reported_wait: WAIT_MAX,
+        rebuilt_since: None,
     }))
 }
 
@@ -208,7 +212,16 @@ impl Operator for Announcer {
         self.collect(out);
     }
 
-    fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
+    fn on_progress(&mut self, port: usize, mut progress: Progress, out: &mut Out) {
+        if let News::Gap(gap) = &mut progress.news
+            && gap.cause == Cause::Rebuild
+            && progress.origin.is_local()
+        {
+            match self.rebuilt_since {
+                Some(since) if since <= gap.until => gap.since = gap.since.max(since),
+                _ => return,
+            }
+        }
         self.watermarks.take_progress(port, progress, out);
         self.collect(out);
     }

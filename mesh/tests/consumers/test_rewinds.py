@@ -55,9 +55,9 @@ def at(second: int) -> datetime:
 
 async def results(plant: Plant, *, has_expired: bool = False) -> list[mf.Event[Any]]:
     histories = [await plant.source.history(route) for route in OUTPUTS]
-    # `Feed` publishes some readings late.
-    reasons = {gap.reason for history in histories for gap in history.gaps} - {"late"}
-    assert reasons == ({"tainted"} if has_expired else set())
+    # `Feed` publishes some readings late, which the alarms depend on.
+    reasons = {gap.reason for history in histories for gap in history.gaps} - {"late", "tainted"}
+    assert reasons == ({"rebuild"} if has_expired else set())
     return [event for history in histories for event in history]
 
 
@@ -123,19 +123,23 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
     await feed.publish(10)
     await mesh.advance(12)
 
-    after = await results(plant)
+    after = await results(plant, has_expired=expires)
     expected = uninterrupted(feed.inputs)
     again = [event for event in after if Taint.STATE_RECOMPUTED in event.taints]
     partial = {event.id for event in after if Taint.STATE_PARTIAL in event.taints}
     since_ns = round(since.timestamp() * 10**6) * 1000
     assert all(event.time >= since_ns for event in again)
     assert all(row(event) in expected for event in after if event.id not in partial)
-    assert bool(partial) == expires
+    assert any(event.id in partial for event in after if event.route == RESULTS) == expires
     if expires:
         assert all(event.id not in partial for event in after if event.route == COPIES)
         assert [event for event in after if event.route == SUMS][-1].id not in partial
         return
     assert Counter(map(row, again)) == Counter(row(event) for event in before if event.time >= since_ns)
+    # Late readings taint some results, but the rewind taints no further ones.
+    assert {row(event) for event in again if event.id in partial} == {
+        row(event) for event in before if event.time >= since_ns and Taint.STATE_PARTIAL in event.taints
+    }
     assert Counter(map(row, after)) == expected
     by_id = {event.id: event for event in after}
     assert all(by_id[event.parents[-1]].time == event.time for event in again if event.route == ALARMS)
@@ -323,7 +327,7 @@ async def test_a_recomputed_table_does_not_taint_new_results(
 
 
 @pytest.mark.slow
-async def test_a_device_with_a_future_time_does_not_keep_the_fleet_partial(plant: Plant) -> None:
+async def test_a_device_with_a_future_time_does_not_make_the_fleet_partial(plant: Plant) -> None:
     mesh = plant.mesh
     fleet = mf.route("{device}/line/counts", int, retention="7d")
     good, bad = await mesh.start("good", "bad")
@@ -342,6 +346,5 @@ async def test_a_device_with_a_future_time_does_not_keep_the_fleet_partial(plant
         await mesh.advance(12)
         await good.publish(fleet.of("good"), 1)
     sums = await plant.source.history(SUMS, device="good")
-    is_partial = [Taint.STATE_PARTIAL in event.taints for event in sums]
-    assert any(is_partial)
-    assert not is_partial[-1]
+    assert len(sums) >= 7
+    assert not any(Taint.STATE_PARTIAL in event.taints for event in sums)

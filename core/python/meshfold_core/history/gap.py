@@ -26,6 +26,7 @@ GapReason = Literal[
     "offline",
     "behind",
     "retired",
+    "rebuild",
 ]
 
 _WHY: Final[dict[GapReason, str]] = {
@@ -49,6 +50,7 @@ _BECAUSE: Final[dict[GapReason, str]] = {
     "offline": "a producer was silent for longer than results wait",
     "behind": "a producer was further behind than results wait",
     "retired": "a producer was retired",
+    "rebuild": "a pipeline rebuilt its state without some of its input",
 }
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -42,9 +42,13 @@ _CAUSES: Final = {
     ),
     "behind": ("the event times of a producer were further behind than results wait", "check its clock"),
     "retired": ("a producer was retired, and may have had events left to send", ""),
+    "rebuild": (
+        "a state was rebuilt without some of its input",
+        "if that input is still stored, a backward seek rebuilds the state with it",
+    ),
 }
 #: The causes whose events may be in the store.
-_REPAIRABLE: Final = _CAUSES.keys() - {"source", "clock_step", "repeat"}
+_REPAIRABLE: Final = _CAUSES.keys() - {"source", "clock_step", "repeat", "rebuild"}
 
 
 class TaskGaps(Record, frozen=True):

@@ -18,6 +18,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.live_inputs import subscribe
+from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, MissingInput
 from meshfold_mesh.consumers.pipelines.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
@@ -169,6 +170,7 @@ class GraphDefinition(TaskDefinition):
         old = [TaskHeader.of(self._spec, saved, 0) for saved in new.previous]
         # The task's own progress was about other keys, so it is replaced by that of all old tasks.
         head.marks = ResultMarks()
+        head.missing = MissingInput()
         head.offset = b""
         head.rewind = None
         if new.offset is None:
@@ -188,9 +190,8 @@ class GraphDefinition(TaskDefinition):
             # An interrupted rewind may still owe results, and any of its keys may now belong to this task.
             head.rewind.include(other.rewind)
             if other.offset and any(route.address not in other.inputs for route in self.inputs):
-                # The old task never read one of the inputs, so the rewind does not replay it. Results that
-                # depend on its past are tainted as partial.
-                head.rewind.add_gap(now_ns)
+                # The old task never read one of the inputs, so the rewind does not replay it.
+                head.missing.add(InputGap(ALL_INPUTS, now_ns))
             for address, time_ns in other.marks.newest.items():
                 # Results up to this time are tainted as recomputed. Only the
                 # earliest time is safe, because a slower task has not published the results after it.

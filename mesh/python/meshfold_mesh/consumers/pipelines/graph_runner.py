@@ -14,6 +14,7 @@ from typing import Final
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError, NotLeader, SchemaMismatch
 from meshfold_core.graph import Graph
+from meshfold_core.model.address import Address
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
@@ -127,6 +128,13 @@ class GraphRunner(TaskRunner):
     def lookahead_ns(self) -> int:
         """See `TaskRunner.lookahead_ns`."""
         return lookahead_ns(self.graph)
+
+    def accept_gaps(self, route: Address | None, now_ns: int) -> bool:
+        """See `TaskRunner.accept_gaps`. Later results of a state that lacks input are not reported."""
+        had_gaps = super().accept_gaps(route, now_ns)
+        if had_gaps and self.commands.gaps.summary(0, has_missed=False) is None:
+            self.state.head.missing.affected_until_ns.clear()
+        return had_gaps
 
     def is_retrying(self) -> bool:
         """See `TaskRunner.is_retrying`."""

@@ -1,4 +1,7 @@
-"""Computes the **lookback** of each output: how far back in event time its results depend on the input."""
+"""Computes the **lookback** of each output: how far back in event time its results depend on the input.
+
+It decides whether a state is rebuilt, and which results a rewind recomputes. It decides no taint.
+"""
 
 from __future__ import annotations
 
@@ -151,13 +154,10 @@ def lookbacks(
     inputs: Sequence[Route[Any]],
     outputs: Sequence[Route[Any]],
     kept: Collection[str],
-    retained_ns: int = 0,
 ) -> dict[str, int]:
     """Return the lookback in ns, by address, of the outputs that depend on state which is rebuilt.
 
     :param kept: the operators whose state is not rebuilt
-    :param retained_ns: for how long the input has been complete. Results with a shorter lookback are complete
-        again, and so leave no trace in the state that is kept
     """
     operators = graph.operators
     own = {name: _of_operator(graph, name) for name in operators}
@@ -167,7 +167,7 @@ def lookbacks(
 
     def of_operator(name: str) -> int:
         upstream = max((of_route(port.route) for port in operators[name].inputs), default=0)
-        return upstream + own[name] if upstream > retained_ns or name not in kept else upstream
+        return upstream + own[name] if upstream or name not in kept else upstream
 
     def of_route(route: Route[Any]) -> int:
         if route not in known:

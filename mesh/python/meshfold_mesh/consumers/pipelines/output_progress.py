@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from meshfold_core.durations import to_seconds
@@ -24,7 +24,14 @@ from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, progress_batch
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.progress_reporter import INTERVAL_S, QUIET_SHARE, SPARSE_S_MAX, fills_route
-from meshfold_native import OperatorInfo, install_announcer, now_ns, progress_interval, take_progress
+from meshfold_native import (
+    OperatorInfo,
+    install_announcer,
+    now_ns,
+    progress_interval,
+    set_rebuilt_since,
+    take_progress,
+)
 
 __all__ = ("ANNOUNCER", "OutputProgress", "report_batch")
 
@@ -95,6 +102,11 @@ class OutputProgress:
     def caught_up(self) -> None:
         """Record that a partition has read all input. Readers wait for its report, even an empty one."""
         self._is_awaited = bool(self._siblings)
+
+    def set_rebuilt_since(self, since_ns: Mapping[str, int | None]) -> None:
+        """Report the next gaps of a rebuilt state only for these outputs, by address, each from a time on."""
+        for output in self._outputs:
+            set_rebuilt_since(self._graph, output.announcer, since_ns.get(output.route.address))
 
     def _due_s(self, output: _Output) -> float:
         interval_ns = progress_interval(self._graph, output.announcer)

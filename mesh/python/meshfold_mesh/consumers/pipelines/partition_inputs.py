@@ -10,6 +10,7 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch
+from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInputs
@@ -35,7 +36,7 @@ class PartitionInputs(TaskInputs):
         self._reported_batches = 0
         rewind = graph.rewind
         if rewind is not None and not rewind.is_reset and not reader.replay_until(rewind.passed):
-            rewind.add_gap(rewind.began_ns)
+            graph.rebuild.missing.add(InputGap(ALL_INPUTS, rewind.began_ns))
 
     def is_replayed(self, rewind: Rewind) -> bool:
         """See `TaskInputs.is_replayed`."""

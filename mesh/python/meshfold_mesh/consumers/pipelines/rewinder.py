@@ -5,13 +5,15 @@ Each change ends the run. Its last checkpoint has the offset from which the next
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from msgspec import structs
 
-from meshfold_core.logs import get_logger
+from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.commands import moved, skipped_events
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_ns
+from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, MissingInput
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
@@ -28,8 +30,6 @@ from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import waiting_origins
 
 __all__ = ("Rewinder",)
-
-_log = get_logger("meshfold.mesh")
 
 #: Seconds that the end of a replay waits for events that are missing without having expired.
 #: Their producers may be refilling a broker that has lost its data.
@@ -80,12 +80,20 @@ class Rewinder:
                 state.clear("changed")
                 self._begin(rewind)
             else:
-                self._mark_partial(rewind, self._now_ns)
+                state.rebuild.add_unreplayed(rewind)
         elif current is not None and current.is_silent and not self._can_rebuild(current, origins=True):
-            current.add_gap(self._now_ns)
+            state.rebuild.add_unreplayed(current)
             self._end(current, current.passed)
-        elif current is not None and current.is_silent and not all(map(is_read_time, state.spec.live_inputs)):
-            current.add_gap(current.began_ns)
+        elif current is not None and current.is_silent:
+            live = {route for route in state.spec.live_inputs if not is_read_time(route)}
+            self._add_unreplayable(current, lambda inputs: bool(inputs & live))
+
+    def _add_unreplayable(self, rewind: Rewind, is_affected: Callable[[set[Route[Any]]], bool]) -> None:
+        """Give a gap to the rebuilt operators with an input that a rewind cannot replay."""
+        state = self._state
+        rebuilt = state.rebuild.inputs_of_rebuilt(rewind.kept)
+        if operators := [name for name, inputs in rebuilt.items() if is_affected(inputs)]:
+            state.head.missing.add(InputGap(ALL_INPUTS, rewind.began_ns, operators))
 
     def _continued(self, addresses: list[str]) -> dict[str, int]:
         """Return the time after the last result of each of these outputs, unless the output is new."""
@@ -99,7 +107,9 @@ class Rewinder:
         :param origins: whether the task has also lost the origins that it reports, which may be offline
         """
         state = self._state
-        has_lost = bool(state.lookbacks(rewind)) or (origins and bool(state.spec.reported_outputs))
+        has_lost = bool(state.rebuild.lookbacks(rewind.kept)) or (
+            origins and bool(state.spec.reported_outputs)
+        )
         return has_lost and state.task.can_replay(rewind.kept)
 
     def _begin(self, rewind: Rewind) -> None:
@@ -111,8 +121,10 @@ class Rewinder:
         if any(port.is_output for port in state.spec.remote_ports):
             # Their backpressure compares the numbers in the graph with those that were published.
             rewind.since_ns = None
-        if state.lacks_new_input(rewind):
-            rewind.add_gap(rewind.began_ns)
+        affected = state.head.missing.affected_until_ns if rewind.kept else {}
+        state.head.missing = MissingInput(affected_until_ns=affected)
+        # A new input is read after the rewind, which is too late for a state that also has another one.
+        self._add_unreplayable(rewind, lambda inputs: len(inputs) > 1 and bool(inputs & state.new_inputs))
         state.head.rewind = rewind
         self._restart(state.head.start or ReaderOffset().encode())
 
@@ -139,7 +151,7 @@ class Rewinder:
         if (rewind := self._state.rewind) is None:
             self._restart(target.encode())
         elif command.time_ns is None:
-            rewind.add_gap(self._now_ns)
+            self._state.rebuild.add_unreplayed(rewind)
             self._end(rewind, target)
         else:
             if not self._state.spec.remote_ports:
@@ -153,7 +165,7 @@ class Rewinder:
         in whole milliseconds, so that a table with less precision can tell which rows it affects.
         """
         if command.expired_ns:
-            lookbacks = self._state.lookbacks(Rewind(ReaderOffset(), 0)).values()
+            lookbacks = self._state.rebuild.lookbacks().values()
             lookback_ns = max(
                 [window_ns(self._state.graph), *(ns for ns in lookbacks if ns < END_OF_TIME_NS)]
             )
@@ -214,6 +226,7 @@ class Rewinder:
             state.head.recompute(ALL_TIMES if since_ns is None else since_ns)
             state.commands.gaps.recompute(since_ns or 0)
         state.head.rewind = Rewind(self._passed, self._now_ns, since_ns, is_reset=True)
+        state.head.missing = MissingInput()
         state.head.start = b""
         self._inputs.discard_earlier_assignments()
         del state.counters["missed"], state.counters["recovered"]
@@ -233,10 +246,8 @@ class Rewinder:
         """Catching up does not end it, because windows from before its time can still be open."""
         state = self._state
         since_ns = backfill.since_ns or 0
-        backfill.check_retention(self._inputs.reader.route_states, state.is_replayed_input)
         has_caught_up = self._inputs.caught_up and self._context.log.reachable
         if has_caught_up and since_ns <= self._now_ns and state.has_results_since(since_ns):
-            self._mark_partial(backfill, backfill.missing_until_ns)
             state.head.backfill = None
             self._restart(self._inputs.encoded_offset())
 
@@ -248,16 +259,17 @@ class Rewinder:
         now = self._context.scope.loop.time()
         self._drained_at = self._drained_at or now
         read = self._inputs.offset()
-        unread_ns = 0 if rewind.is_reset else rewind.unread_until_ns(read, self._state.replayed_inputs)
-        if unread_ns > rewind.missing_until_ns:
+        rebuild = self._state.rebuild
+        unread_ns = {} if rewind.is_reset else rewind.unread(read, self._state.replayed_inputs)
+        if rebuild.awaits_refill(unread_ns):
             if not self._context.log.reachable:
                 self._drained_at = now
             if now < self._drained_at + REFILL_S:
                 return
-        if not self._inputs.release_results():
+        rebuild.add_unread(rewind, read, unread_ns)
+        if not (self._inputs.push_gaps() and self._inputs.release_results()):
             return
         if self._state.task.is_idle() or now >= self._drained_at + ACTORS_S:
-            rewind.add_gap(unread_ns)
             self._end(rewind, read if rewind.is_reset else rewind.passed)
 
     def _report_if_slow(self, rewind: Rewind) -> None:
@@ -273,24 +285,16 @@ class Rewinder:
         state = self._state
         marks = state.head.marks
         # Otherwise the replay has repeated all results, and older ones that follow are of a late origin.
-        is_inexact = state.task.uses_clock or state.spec.live_inputs or rewind.missing_until_ns
+        is_inexact = state.task.uses_clock or state.spec.live_inputs or state.rebuild.missing.gaps
         recomputed = {
             address: min(ns, rewind.began_ns)
             for address, ns in marks.newest.items()
             if is_inexact or address in rewind.continued
         }
-        state.head.marks = ResultMarks(marks.newest, recomputed, marks.partial if rewind.kept else {})
-        self._mark_partial(rewind, rewind.missing_until_ns)
+        state.head.marks = ResultMarks(marks.newest, recomputed)
+        state.rebuild.end_replay(rewind)
         state.task.restore_unchanged()
         state.head.rewind = None
         if not rewind.is_silent:
             state.head.epoch_seed = state.head.state_id
         self._restart(offset.encode())
-
-    def _mark_partial(self, rewind: Rewind, until_ns: int) -> None:
-        if until_ns and (lookbacks := self._state.lookbacks(rewind, max(0, rewind.began_ns - until_ns))):
-            self._state.head.marks.add_gap(until_ns, lookbacks)
-            _log.warning(
-                "%s could not rebuild all its state: results that depend on it are tainted STATE_PARTIAL",
-                self._state.spec.name.text,
-            )

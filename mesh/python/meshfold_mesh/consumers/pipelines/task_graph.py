@@ -29,8 +29,9 @@ from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
-from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.lookback import lookbacks, rebuilt_from, window_ns
+from meshfold_mesh.consumers.pipelines.lookback import window_ns
+from meshfold_mesh.consumers.pipelines.missing_input import MissingInput
+from meshfold_mesh.consumers.pipelines.rebuild_gaps import RebuildGaps
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
@@ -94,6 +95,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
     start: bytes = b""
     rewind: Rewind | None = None
     marks: ResultMarks = msgspec.field(default_factory=ResultMarks)
+    missing: MissingInput = msgspec.field(default_factory=MissingInput)
     #: It pauses during a rewind, except that of a reset.
     backfill: Rewind | None = None
     #: When the last input was stored, in ns since 1970. 0 before the first.
@@ -233,16 +235,15 @@ class TaskGraph:
         producer_id = self.producer_id = checkpoints.producer_id.with_incarnation(head.incarnation)
         #: The rewind that this run replays. `head.rewind` is that of the next run.
         self.rewind = rewind = head.rewind
-        self._new_inputs = {
-            route for route in spec.inputs if head.offset and route.address not in head.inputs
-        }
+        #: The inputs that the previous version did not have.
+        self.new_inputs = {route for route in spec.inputs if head.offset and route.address not in head.inputs}
         self.commands = AppliedCommands.of(saved)
-        skips_until_ns = None if head.offset else self._apply_since(clock.now()[0])
+        if not head.offset:
+            self._apply_since(clock.now()[0])
         #: The backfill of this run.
         self.backfill = head.backfill if rewind is None or rewind.is_reset else None
-        replay = self.backfill or rewind
         self.repeats = repeats
-        head.is_replaying |= bool(self._new_inputs) or not head.offset
+        head.is_replaying |= bool(self.new_inputs) or not head.offset
         self._filter = self._result_filter()
         graph = Graph(
             name=spec.name.consumer,
@@ -300,13 +301,14 @@ class TaskGraph:
                 restore(graph, route, [], number + 1)
             self._taps = self._attach_taps()
 
-        self._lookbacks = {} if replay is None else self.lookbacks(replay)
-        #: The inputs whose missing events leave the state of this run's replay partial.
-        self.replayed_inputs = self._needed_inputs(rewind) if rewind and rewind.kept else spec.inputs
-        if skips_until_ns and spec.is_stateful:
-            skipped = rewind or Rewind(ReaderOffset(), 0)
-            skipped.add_gap(skips_until_ns)
-            head.marks.add_gap(skips_until_ns, self.lookbacks(skipped))
+        self.rebuild = RebuildGaps(self, lambda: clock.now()[0])
+        #: The inputs that this run's replay needs.
+        self.replayed_inputs = spec.inputs
+        if rewind and rewind.kept:
+            needed = self.rebuild.inputs_of_rebuilt(rewind.kept).values()
+            self.replayed_inputs = tuple(
+                route for route in spec.inputs if any(route in own for own in needed)
+            )
 
     def _prepare_replay(self) -> None:
         if self.repeats is not None:
@@ -323,24 +325,16 @@ class TaskGraph:
         }
         return ResultFilter(since_ns, self.head.incarnation, self.head.numbers, os.urandom(8))
 
-    def _apply_since(self, now_ns: int) -> int | None:
-        """Start a new task at its event time, if any. Return that time if it skips the earlier events."""
+    def _apply_since(self, now_ns: int) -> None:
+        """Start a new task at its event time, if any."""
         since_ns = None if self.spec.start is None else self.spec.start.position.event_time_ns
         backfills = since_ns is not None and self.spec.backfills
         self.head.backfill = Rewind(ReaderOffset(), now_ns, since_ns) if backfills else None
-        skips_until_ns = None if backfills else since_ns
-        self.commands.start_at(skips_until_ns)
-        return skips_until_ns
+        self.commands.start_at(None if backfills else since_ns)
 
     def has_results_since(self, time_ns: int) -> bool:
         """Return whether each output whose state this run rebuilds has reached an event time."""
-        return all(self.head.marks.newest.get(address, -1) >= time_ns for address in self._lookbacks)
-
-    def lookbacks(self, rewind: Rewind, retained_ns: int = 0) -> dict[str, int]:
-        """Return the lookbacks of the outputs that depend on the state which a rewind rebuilds."""
-        spec = self.spec
-        inputs = (*spec.inputs, *spec.live_inputs)
-        return lookbacks(Dependencies(self.graph), inputs, spec.outputs, rewind.kept, retained_ns)
+        return all(self.head.marks.newest.get(address, -1) >= time_ns for address in self.rebuild.lookbacks())
 
     def without_kept_results(self, gaps: Iterable[Gap]) -> Iterator[Gap]:
         """Yield the gaps of a rewind. Expired input is no gap for the results that it keeps."""
@@ -356,28 +350,12 @@ class TaskGraph:
                     gap.cause, min(since_ns, gap.until_ns), gap.until_ns, id=gap.id, is_filled=gap.is_filled
                 )
 
-    def _inputs_of_rebuilt(self, rewind: Rewind) -> list[set[Route[Any]]]:
-        graph = Dependencies(self.graph)
-        return [rebuilt_from(graph, self.spec.inputs, name) for name in graph.operators.keys() - rewind.kept]
-
-    def _needed_inputs(self, rewind: Rewind) -> tuple[Route[Any], ...]:
-        return tuple(set[Route[Any]]().union(*self._inputs_of_rebuilt(rewind)))
-
-    def is_replayed_input(self, address: str) -> bool:
-        """Return whether a route is one of `replayed_inputs`, or matches one."""
-        route = self._inputs.get(address)
-        return route is None or self._inputs.given(route) in self.replayed_inputs
-
-    def lacks_new_input(self, rewind: Rewind) -> bool:
-        """Return whether a rewind rebuilds state from an old input and a new one, which it cannot replay."""
-        return any(len(own) > 1 and own & self._new_inputs for own in self._inputs_of_rebuilt(rewind))
-
     def start_offset(self) -> ReaderOffset:
         """Return the offset from which this run reads. A forward seek does not apply to a new input."""
         head = self.head
         earlier_inputs = head.inputs
         offset = head.offset_in(self.spec.inputs, 0 if self.spec.start is None else self.spec.start.since_ns)
-        if self._new_inputs and (resumed := offset if self.rewind is None else self.rewind.passed).since_ns:
+        if self.new_inputs and (resumed := offset if self.rewind is None else self.rewind.passed).since_ns:
             skipped = ReaderOffset(since_ns=resumed.since_ns)
             self.commands.skip_rules.append(SkipRule(skipped, END_OF_TIME_NS, inputs=earlier_inputs))
             resumed.since_ns = 0
@@ -510,9 +488,11 @@ class TaskGraph:
         parts = self.task.save(whole=whole)
         head = self.head
         outputs = self._take_outputs()
+        gaps = self.rebuild.reports_before(outputs)
         if (progress := self.task.progress) is not None:
             with_reports = progress.around(outputs)
             outputs = outputs if self._is_silent else with_reports
+        outputs = [*gaps, *outputs]
         if self.repeats is not None:
             outputs = [*self.repeats.take_reports(), *outputs]
         outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])
@@ -565,10 +545,6 @@ class TaskGraph:
         if self.rewind is not None:
             repeated = () if self.rewind.is_silent else outputs
             marks = ResultMarks(recomputed={output.address: END_OF_TIME_NS for output in repeated})
-            marks.add_gap(self.rewind.missing_until_ns, self._lookbacks)
-        elif self.backfill is not None:
-            marks = msgspec.structs.replace(marks, partial=dict(marks.partial))
-            marks.add_gap(self.backfill.missing_until_ns, self._lookbacks)
         if self.repeats is not None:
             outputs = [self.repeats.tainted(output) for output in outputs]
         return [marks.tainted(output) for output in outputs]

@@ -156,6 +156,8 @@ class TaskInputs(ABC):
         self._unread = UnreadInputs(context, graph, reader, self.offset)
         #: Whether the last work item has the reports of that.
         self._is_unread_item = False
+        #: Whether it has the gaps of a rebuilt state.
+        self._is_gap_item = False
         self._is_first = context.totals(graph.spec.name.task).is_first
         DeadLetterAccounts(graph.dead, self._accounts, counts_shared=self._is_first).start()
 
@@ -260,6 +262,7 @@ class TaskInputs(ABC):
         """Deliver what the reader reports about a batch, and then any progress of its producer."""
         self._graph.set_input_time(batch.stored_ns)
         if batch.has_reader_reports:
+            self._graph.rebuild.check_batch(batch)
             rewind = self._graph.rewind
             if rewind is not None and not rewind.is_reset:
                 # The next run continues from another offset, whose reader would never end the wait.
@@ -279,6 +282,13 @@ class TaskInputs(ABC):
             self._graph.set_input_time(stored_ns)
         for report in reports:
             report.push(self._graph.graph, self._routes.given(report.route))
+
+    def push_gaps(self) -> bool:
+        """Deliver the gaps of a rebuilt state, between steps. Return False if that has to be retried."""
+        rebuild = self._graph.rebuild
+        if rebuild.missing.pending and self._graph.task.act(rebuild.push):
+            rebuild.pushed()
+        return not rebuild.missing.pending
 
     def release_results(self) -> bool:
         """Stop waiting for unread input, at the end of a rewind. Return False if that has to be retried."""
@@ -308,6 +318,31 @@ class TaskInputs(ABC):
         The same item is returned until `done` reports it as finished. It raises the errors of
         `LogReader.poll` and `BatchDecoder.decode`.
         """
+        graph = self._graph
+        rebuild = graph.rebuild
+        self._is_gap_item = False
+        is_replay = bool(graph.rewind or graph.backfill)
+        if is_replay or not rebuild.missing.pending:
+            item = await self._next_input()
+            upcoming = self._upcoming
+            rebuild.check_store(
+                lambda: self.reader.route_states, None if upcoming is None else upcoming.batch
+            )
+            # The stages of a replay must not see a later time of storage than that of its next batch.
+            if not rebuild.missing.pending or (is_replay and upcoming is None):
+                return item
+        self._is_gap_item = True
+        self._is_unread_item = self._is_live = False
+        self._redriven = None
+        self._joined = []
+        return WorkItem([], action=self._push_rebuild_gaps)
+
+    def _push_rebuild_gaps(self) -> None:
+        if (upcoming := self._upcoming) is not None:
+            self._graph.set_input_time(upcoming.batch.stored_ns)
+        self._graph.rebuild.push()
+
+    async def _next_input(self) -> WorkItem | None:
         self._is_unread_item = self._is_live = False
         self._redriven = None
         if self._tables.is_loading:
@@ -437,7 +472,6 @@ class TaskInputs(ABC):
 
     def is_replayed(self, rewind: Rewind) -> bool:
         """Return whether no stored event is left for a rewind."""
-        self._check_retention(rewind)
         if any(self._graph.dead.redriven()) or self._tables.is_loading:
             return False
         if self._is_at_new_event or self._batches or self.is_seeking:
@@ -448,11 +482,8 @@ class TaskInputs(ABC):
         return self.caught_up or (
             read.furthest >= end
             and not rewind.has_unread_reports(read)
-            and not rewind.unread_until_ns(read, self._graph.replayed_inputs)
+            and not rewind.unread(read, self._graph.replayed_inputs)
         )
-
-    def _check_retention(self, replay: Rewind) -> None:
-        replay.check_retention(self.reader.route_states, self._graph.is_replayed_input)
 
     def _selected(self, current: CurrentBatch, decoded: DecodedBatch) -> DecodedBatch:
         """Return a batch without the events that a rewind or a seek leaves out, and queue a seek's gap."""
@@ -462,13 +493,6 @@ class TaskInputs(ABC):
         if not (rewind or graph.backfill or graph.commands.skip_rules or graph.head.marks.recomputed):
             return decoded
         events = [event for item in decoded.items for event in item.events]
-        for replay in filter(None, (rewind, graph.backfill)):
-            self._check_retention(replay)
-            lacks_keys = self.reader.unreadable > self._unreadable
-            if lacks_keys or graph.is_replayed_input(batch.route.address):
-                replay.check_batch(
-                    batch, events[0].time if events else 0, self.reader.offset, follows_gap=lacks_keys
-                )
         if rewind is None or rewind.is_reset:
             omitted, count = skipped_numbers(graph.commands.skip_rules, batch, events)
             graph.counters[SKIPPED_BY_TIME] += count
@@ -571,6 +595,8 @@ class TaskInputs(ABC):
             self._graph.dead.remove([redriven.letter])
             if not self._graph.dead.find([redriven.event.id]):
                 self._graph.push_gap(redriven.event, is_filled=True)
+        elif self._is_gap_item:
+            self._graph.rebuild.pushed()
         elif self._is_unread_item:
             self._unread.pushed()
         elif self._is_live:

@@ -120,7 +120,9 @@ class UnpartitionedInputs(TaskInputs):
     def _may_join(self) -> bool:
         """Whether frames may be joined. They then lose their own times of storage."""
         rewind = self._graph.rewind or self._graph.backfill
-        needs_times = rewind is not None and (rewind.expired != {} or rewind.passed.since_ns)
+        needs_times = rewind is not None and (
+            self._graph.rebuild.missing.estimated != [] or rewind.passed.since_ns
+        )
         return not (needs_times or self._graph.commands.skip_rules or self._log.jetstream.uplink.is_slow)
 
     async def _poll(self) -> None:

@@ -379,6 +379,7 @@ class LocalOutboxes:
             expired_seq=sum(rows.evicted[0] for rows in outboxes),
             expired_events=sum(rows.evicted_events for rows in outboxes),
             generation=LOCAL_GENERATION,
+            expired_ns=self.expired_ns([route]),
         )
 
     def backlog(self, offset: ReaderOffset, routes: Sequence[Route[Any]]) -> int:

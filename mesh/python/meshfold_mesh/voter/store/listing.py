@@ -110,6 +110,7 @@ class StoredRoutes:
             size_bytes=sum(usage.size_bytes for usage in usages),
             expired_seq=max(usage.expired_seq for usage in usages),
             expired_events=sum(usage.expired_events for usage in usages),
+            expired_ns=max(usage.expired_ns for usage in usages),
             lost_events=min(sum(usage.lost_events for usage in usages), 2**62),
             is_incomplete=any(usage.recorded.is_incomplete for usage in usages),
         )
