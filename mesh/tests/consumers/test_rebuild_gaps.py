@@ -9,6 +9,7 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.consumers.pipelines.lookback import window_ns
 
 pytestmark = pytest.mark.slow
 
@@ -126,3 +127,10 @@ async def test_a_reset_window_whose_input_has_all_expired_is_a_gap(simulated_mes
     await plant.deploy(version("2d"))
     assert len(await findings(plant)) == 1
     assert "rebuild" in {gap.reason for gap in (await plant.source.history(SUMS)).gaps}
+
+
+@pytest.mark.parametrize(("every", "days"), [("1d", 1), ("1mo", 31), ("2y", 731)])
+def test_expired_input_affects_a_calendar_window_only_for_its_length(every: str, days: int) -> None:
+    with mf.Graph() as graph:
+        graph.pipe(BRIEF).window(every=every, aggregate=sum).into(SUMS)
+        assert days <= window_ns(graph) / (86_400 * 10**9) < days + 2

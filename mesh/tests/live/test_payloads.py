@@ -37,7 +37,8 @@ from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.keys import KEY_SHRED, ShredKey
 from meshfold_mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
-from meshfold_mesh.protocol.store import DURABLE_STORE, chunk_id
+from meshfold_mesh.protocol.store import DURABLE_STORE
+from meshfold_mesh.protocol.stored_chunks import chunk_id
 from meshfold_security import Identity
 
 pytestmark = pytest.mark.slow

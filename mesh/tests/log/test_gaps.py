@@ -280,8 +280,8 @@ async def test_a_new_consumer_finds_the_lost_events_that_no_outbox_has(
 ) -> None:
     async def publish(litres: int) -> None:
         for name in ("truck-1", "truck-2"):
-            await mesh.node(name).publish(FLEET.of(name), litres, until="broker")
-        await mesh.advance(5)
+            await simulated_mesh.node(name).publish(FLEET.of(name), litres, until="broker")
+        await simulated_mesh.advance(5)
 
     mesh = simulated_mesh
     mesh.allow_failures("lost")

@@ -32,7 +32,8 @@ from meshfold_mesh.log.entry import EntryHeader, Sections, unpack
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
-from meshfold_mesh.protocol.store import DURABLE_CHUNK, DeclareResponse, FetchChunk, chunk_id
+from meshfold_mesh.protocol.store import DeclareResponse
+from meshfold_mesh.protocol.stored_chunks import DURABLE_CHUNK, FetchChunk, chunk_id
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Identity, Opened

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, Final, Literal, cast
 
@@ -16,7 +15,6 @@ from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.expired_run import ExpiredRun
-from meshfold_mesh.protocol.live import ChunkQuery
 from meshfold_mesh.protocol.paging import ROUTES_MAX, Page, RouteName
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.supersessions import Supersessions
@@ -25,7 +23,6 @@ __all__ = (
     "CHECKED_MAX",
     "CREDIT_BYTES",
     "DURABLE_CHECK",
-    "DURABLE_CHUNK",
     "DURABLE_DECLARE",
     "DURABLE_DRY_RUN",
     "DURABLE_FOLLOW",
@@ -54,12 +51,10 @@ __all__ = (
     "WRITERS_TOLD_MAX",
     "CheckResponse",
     "CheckStream",
-    "ChunkWriter",
     "DeclareResponse",
     "DeclareRoute",
     "ExpectedEntry",
     "ExpiredWriter",
-    "FetchChunk",
     "FollowResponse",
     "FollowRoutes",
     "Generation",
@@ -91,7 +86,6 @@ __all__ = (
     "TrimResponse",
     "WantedRetention",
     "Writer",
-    "chunk_id",
     "list_routes",
 )
 
@@ -607,25 +601,6 @@ class StoreSummary(Record, frozen=True):
     offline: tuple[str, ...] = ()
 
 
-class FetchChunk(Record, frozen=True):
-    """The query `durable_chunk`: have the broker send a stored chunk to the sender's inbox.
-
-    The broker sends the first message after the given number that contains the chunk.
-    """
-
-    chunk: ChunkQuery
-    producer: _Tag
-    after: Count
-    #: the last two tokens of the subject
-    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\.[0-9A-Za-z_-]{11}\Z")]
-
-
-class ChunkWriter(Record, frozen=True):
-    """The identity record of the producer of a chunk."""
-
-    identity: bytes
-
-
 async def list_routes(
     ask: Callable[[ListRoutes], Awaitable[RoutePage]], query: ListRoutes
 ) -> list[ListedRoute]:
@@ -637,12 +612,6 @@ async def list_routes(
         if not page.more or not page.routes:
             break
     return listed
-
-
-def chunk_id(producer: bytes, chunk: ChunkQuery) -> bytes:
-    """Return the id of a chunk among the stored chunks of its route."""
-    name = f"{chunk.reference} {chunk.number} {chunk.offset}"
-    return hashlib.sha256(producer + name.encode()).digest()[:16]
 
 
 DURABLE_DECLARE: Final = Call(
@@ -687,15 +656,6 @@ DURABLE_RELEASE: Final = Call(
     "durable_release",
     ReleaseConsumer,
     Empty,
-    answered_by="voter",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=False,
-)
-DURABLE_CHUNK: Final = Call(
-    "durable_chunk",
-    FetchChunk,
-    ChunkWriter,
     answered_by="voter",
     timeout_s=5.0,
     repeatable=True,

@@ -14,6 +14,7 @@ import msgspec
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import RouteState
 
 __all__ = ("ALL_INPUTS", "InputGap", "MissingInput", "number_of")
@@ -72,7 +73,7 @@ class MissingInput(msgspec.Struct, array_like=True):
         return max((gap.until_ns for gap in gaps if gap.address in addresses), default=0)
 
     def add_removed(self, states: Mapping[str, RouteState], replay: Rewind, start_ns: int) -> None:
-        """Add the events that had expired, or were purged or lost, when a replay started.
+        """Add the events that had expired, or were purged, when a replay started.
 
         A reader would find their gap only at the next entry of their writer, which may not have any.
 
@@ -89,7 +90,8 @@ class MissingInput(msgspec.Struct, array_like=True):
                 and count.seq < state.newest.seq
                 and count.events > state.events + state.expired_events
             )
-            if state.is_incomplete and replay.began_ns > start_ns:
+            # The reader reports the losses of other routes, with their times.
+            if state.is_incomplete and is_mirror(address) and replay.began_ns > start_ns:
                 self.add(InputGap(address, replay.began_ns))
             is_estimated = is_purged or (state.expired_events and not state.expired_ns)
             newest_ns = min(replay.began_ns, state.newest.time_ns or replay.began_ns)

@@ -83,7 +83,8 @@ class Restores:
         self, outboxes: Sequence[LocalRows], declared: DeclareResponse, *, sends_early: bool
     ) -> Restore | None:
         me = self._me
-        last_run, last_row_ms = declared.last_run, declared.last_row_ms
+        last_run = declared.last_run
+        last_row_ms = declared.last_row_ms
         if me.start_record is not None and last_run == me.start_record.hlc:
             # This run has sent rows before a voter responded.
             last_run, last_row_ms = declared.previous_run

@@ -41,7 +41,6 @@ from meshfold_mesh.protocol.purge import (
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_CHECK,
-    DURABLE_CHUNK,
     DURABLE_DECLARE,
     DURABLE_DRY_RUN,
     DURABLE_FOLLOW,
@@ -57,10 +56,8 @@ from meshfold_mesh.protocol.store import (
     WRITERS_TOLD_MAX,
     CheckResponse,
     CheckStream,
-    ChunkWriter,
     DeclareResponse,
     DeclareRoute,
-    FetchChunk,
     FollowResponse,
     FollowRoutes,
     Generation,
@@ -80,8 +77,8 @@ from meshfold_mesh.protocol.store import (
     TrimRequest,
     TrimResponse,
     Writer,
-    chunk_id,
 )
+from meshfold_mesh.protocol.stored_chunks import DURABLE_CHUNK, ChunkWriter, FetchChunk, chunk_id
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
