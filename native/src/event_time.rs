@@ -159,7 +159,7 @@ pub(crate) fn push_rebuild_gap(
         news,
     };
     act(py, graph, |engine| {
-        engine.push_rebuild_gap(route, operator, &progress)
+        engine.push_rebuild_gap(route, operator, &progress);
     })
 }
 
