@@ -32,7 +32,8 @@ from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.operators_task import Build, OperatorWiring, pipeline_spec
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
-from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.queues.queue_task import QueueTask, queue_spec
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.log import ProducerId

@@ -280,7 +280,9 @@ async def test_a_new_consumer_finds_the_lost_events_that_no_outbox_has(
 ) -> None:
     async def publish(litres: int) -> None:
         for name in ("truck-1", "truck-2"):
-            await simulated_mesh.node(name).publish(FLEET.of(name), litres, until="broker")
+            node = simulated_mesh.node(name)
+            assert node is not None
+            await node.publish(FLEET.of(name), litres, until="broker")
         await simulated_mesh.advance(5)
 
     mesh = simulated_mesh

@@ -27,7 +27,8 @@ from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
-from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.unpartitioned_inputs import UnpartitionedInputs
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, producer_shares

@@ -28,7 +28,8 @@ from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns
 from meshfold_mesh.consumers.pipelines.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
-from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.window_size_limit import WindowSizeLimit
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner

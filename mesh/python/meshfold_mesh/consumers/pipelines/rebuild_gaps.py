@@ -13,18 +13,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from msgspec import structs
 
+from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.gap_records import GapRecords
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import is_stateless, lookbacks, rebuilt_from, window_before_ns
 from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, number_of
 from meshfold_mesh.consumers.pipelines.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
+from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import ReaderOffset
@@ -32,9 +36,6 @@ from meshfold_mesh.log.position import CLOCK_SKEW_NS
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import Gap, batch_events, event_gap, first_partial, push_rebuild_gap
-
-if TYPE_CHECKING:
-    from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 
 __all__ = ("RebuildGaps",)
 
@@ -54,47 +55,70 @@ class RebuildGaps:
     :param now_ns: returns the time of the wall clock
     """
 
-    def __init__(self, state: TaskGraph, now_ns: Callable[[], int]) -> None:
-        self._state = state
+    def __init__(
+        self,
+        *,
+        spec: TaskSpec,
+        head: TaskHeader,
+        graph: Graph,
+        task: Task,
+        records: GapRecords,
+        rewind: Rewind | None,
+        backfill: Rewind | None,
+        now_ns: Callable[[], int],
+    ) -> None:
+        self._spec = spec
+        self._head = head
+        self._graph = graph
+        self._task = task
+        self._records = records
+        self._rewind = rewind
         self._now_ns = now_ns
         #: A run that begins a rewind gives the header another one.
-        self.missing = state.head.missing
-        self._inputs = RouteFinder(state.spec.inputs)
-        self._replay = state.rewind or state.backfill
+        self.missing = head.missing
+        self._inputs = RouteFinder(spec.inputs)
+        self._replay = rewind or backfill
         self._pushed: dict[int, InputGap] = {}
         self._lookbacks: dict[frozenset[str], dict[str, int]] = {}
-        start = state.spec.start
+        start = spec.start
         self._has_start_time = start is not None and start.position.event_time_ns is not None
         #: The state does not need the events that were stored up to this time.
         self._start_ns = 0
-        if state.head.start:
-            self._start_ns = ReaderOffset.decode(state.head.start).stream_offset.time_ns
-        elif state.rewind and state.rewind.is_reset and start and start.position.kind != "first":
-            self._start_ns = 0 if self._has_start_time else state.rewind.began_ns
+        if head.start:
+            self._start_ns = ReaderOffset.decode(head.start).stream_offset.time_ns
+        elif rewind and rewind.is_reset and start and start.position.kind != "first":
+            self._start_ns = 0 if self._has_start_time else rewind.began_ns
+        #: The inputs that this run's replay needs.
+        self.replayed_inputs = spec.inputs
+        if rewind and rewind.kept:
+            needed = self.inputs_of_rebuilt(rewind.kept).values()
+            self.replayed_inputs = tuple(
+                route for route in spec.inputs if any(route in own for own in needed)
+            )
         self._forget_pushed()
 
     @cached_property
     def _dependencies(self) -> Dependencies:
-        return Dependencies(self._state.graph)
+        return Dependencies(self._graph)
 
     def inputs_of_rebuilt(self, kept: Collection[str]) -> dict[str, set[Route[Any]]]:
         """Return the other operators that have a state, each with the inputs on which that depends."""
         graph = self._dependencies
-        inputs = (*self._state.spec.inputs, *self._state.spec.live_inputs)
+        inputs = (*self._spec.inputs, *self._spec.live_inputs)
         names = (name for name in graph.operators if name not in kept and not is_stateless(graph, name))
         return {name: rebuilt_from(graph, inputs, name) for name in names}
 
     def lookbacks(self, kept: Collection[str] = ()) -> dict[str, int]:
         """Return the lookbacks of the outputs that depend on the state of the other operators."""
         if (names := frozenset(kept)) not in self._lookbacks:
-            spec = self._state.spec
+            spec = self._spec
             inputs = (*spec.inputs, *spec.live_inputs)
             self._lookbacks[names] = lookbacks(self._dependencies, inputs, spec.outputs, names)
         return self._lookbacks[names]
 
     @cached_property
     def _rebuilt(self) -> dict[str, set[Route[Any]]]:
-        return self.inputs_of_rebuilt(self._state.rewind.kept if self._state.rewind else ())
+        return self.inputs_of_rebuilt(self._rewind.kept if self._rewind else ())
 
     def _given(self, address: str) -> Route[Any] | None:
         route = self._inputs.get(address)
@@ -114,8 +138,7 @@ class RebuildGaps:
 
     def check_batch(self, batch: Batch) -> None:
         """Record the events that precede the start of the reader, but not that of the state."""
-        state = self._state
-        if state.spec.is_stateful and (state.rewind or self._has_start_time) and not self._start_ns:
+        if self._spec.is_stateful and (self._rewind or self._has_start_time) and not self._start_ns:
             for gap in batch.gaps:
                 if gap.cause == "before_start" and gap.until_ns is not None:
                     own = InputGap(batch.route.address, gap.until_ns, is_filled=gap.is_filled)
@@ -131,7 +154,7 @@ class RebuildGaps:
 
     def add_unread(self, rewind: Rewind, read: ReaderOffset, unread_ns: dict[str, int]) -> None:
         """At the end of a rewind, record the events that it has not found, or could not decrypt."""
-        unreadable = () if self._start_ns else rewind.unreadable(read, self._state.replayed_inputs)
+        unreadable = () if self._start_ns else rewind.unreadable(read, self.replayed_inputs)
         for address, until_ns in (unread_ns | dict.fromkeys(unreadable, rewind.began_ns)).items():
             if until_ns > max(self._start_ns, self.missing.until_ns(address)):
                 self.missing.add(InputGap(address, until_ns))
@@ -167,8 +190,8 @@ class RebuildGaps:
 
         That is None for the gap before the `since` of a new task, which its reader passes on.
         """
-        rewind = self._state.rewind
-        newest = self._state.head.marks.newest
+        rewind = self._rewind
+        newest = self._head.marks.newest
         addresses = self.lookbacks(self._dependencies.operators.keys() - self._readers(gap))
         if rewind is not None:
             return dict.fromkeys(addresses, _published_ns(rewind))
@@ -180,7 +203,7 @@ class RebuildGaps:
 
     @cached_property
     def _windows_ns(self) -> dict[str, int]:
-        outputs = self._state.spec.outputs
+        outputs = self._spec.outputs
         return {route.address: window_before_ns(self._dependencies, route) for route in outputs}
 
     def _overlapped(self, gap: InputGap) -> dict[str, int]:
@@ -194,7 +217,7 @@ class RebuildGaps:
     def _entries(self, gap: InputGap) -> Iterator[tuple[Route[Any], int | None, bool]]:
         """Yield each route that gets a gap, its only reader if any, and whether an observer writes it."""
         graph = self._dependencies
-        spec = self._state.spec
+        spec = self._spec
         given = self._given(gap.address)
         readers = self._readers(gap)
         inputs = (*spec.inputs, *spec.live_inputs)
@@ -213,11 +236,10 @@ class RebuildGaps:
 
     def push(self) -> None:
         """Deliver the pending gaps, in a step. Call `pushed` when that has succeeded."""
-        state = self._state
         self._pushed = {gap_id: self.missing.gaps[gap_id] for gap_id in sorted(self.missing.pending)}
         for gap_id, gap in self._pushed.items():
-            if state.task.progress is not None:
-                state.task.progress.set_rebuilt_since(self._outputs(gap))
+            if self._task.progress is not None:
+                self._task.progress.set_rebuilt_since(self._outputs(gap))
             route = self._inputs.get(gap.address)
             device = None
             is_pattern = route is not None and bool(route.placeholders)
@@ -227,7 +249,7 @@ class RebuildGaps:
                 scope: Literal["writer", "all"] = "writer" if is_pattern and not is_observed else "all"
                 own = Gap(_CAUSE, ALL_TIMES, gap.until_ns, scope=scope, id=gap_id, is_filled=gap.is_filled)
                 source = number_of(gap.address)
-                push_rebuild_gap(state.graph, entry, operator, own, source, None if is_observed else device)
+                push_rebuild_gap(self._graph, entry, operator, own, source, None if is_observed else device)
 
     def pushed(self) -> None:
         """Record that the stages have got the gaps."""
@@ -256,11 +278,11 @@ class RebuildGaps:
     # Reporting them
 
     def _record(self, route: Route[Any] | None, gap: Gap) -> None:
-        self._state.commands.gaps.add(b"", "" if route is None else route.text, gap, self._now_ns())
+        self._records.add(b"", "" if route is None else route.text, gap, self._now_ns())
 
     def reports_before(self, outputs: Sequence[OutputBatch]) -> list[OutputBatch]:
         """Record the first result of each output that the missing input taints, and return its gap."""
-        spec = self._state.spec
+        spec = self._spec
         affected = self.missing.affected_until_ns
         reports: list[OutputBatch] = []
         for output in outputs if affected else ():

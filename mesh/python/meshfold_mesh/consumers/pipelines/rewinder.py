@@ -260,7 +260,7 @@ class Rewinder:
         self._drained_at = self._drained_at or now
         read = self._inputs.offset()
         rebuild = self._state.rebuild
-        unread_ns = {} if rewind.is_reset else rewind.unread(read, self._state.replayed_inputs)
+        unread_ns = {} if rewind.is_reset else rewind.unread(read, self._state.rebuild.replayed_inputs)
         if rebuild.awaits_refill(unread_ns):
             if not self._context.log.reachable:
                 self._drained_at = now

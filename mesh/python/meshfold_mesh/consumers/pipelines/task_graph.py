@@ -7,13 +7,11 @@ from __future__ import annotations
 import math
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-import msgspec
-
 from meshfold_core.durations import to_seconds
-from meshfold_core.errors import StoreDamaged, TooLarge, WiringError
+from meshfold_core.errors import TooLarge
 from meshfold_core.graph import Graph
 from meshfold_core.links.tap import Tap
 from meshfold_core.model.event import Event
@@ -21,7 +19,6 @@ from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.ports.clock import Clock
-from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
@@ -30,25 +27,21 @@ from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.lookback import window_ns
-from meshfold_mesh.consumers.pipelines.missing_input import MissingInput
 from meshfold_mesh.consumers.pipelines.rebuild_gaps import RebuildGaps
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
-from meshfold_mesh.consumers.pipelines.step_planner import CrashProbe
 from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
+from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.position import ProducerPosition
-from meshfold_mesh.protocol.store import StreamOffset
-from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER, STATE_ID_BYTES
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import (
     Gap,
-    batch_times,
     declare,
     event_gap,
     guard_batch,
@@ -61,7 +54,7 @@ from meshfold_native import (
     take_gaps,
 )
 
-__all__ = ("TaskGraph", "TaskHeader")
+__all__ = ("TaskGraph",)
 
 #: Events that a task may publish on one route between two commits.
 OUTPUT_EVENTS_MAX: Final = 1 << 20
@@ -72,137 +65,7 @@ UNKNOWN_EVENT_BYTES: Final = 16 * 1024
 ROOM_BYTES: Final = 2 * 1024 * 1024
 #: The counters that a replay must not increase again.
 _COUNTED_ONCE: Final = ("late", "invalid", "missed", "recovered")
-_HEAD: Final = "head"
 _STAND_INS: Final = ("consumers", "removed")
-
-
-class TaskHeader(msgspec.Struct, array_like=True):
-    """The part of the state that every task has."""
-
-    shape: str
-    incarnation: bytes
-    steady_ns: int
-    #: The offset in the inputs. It is empty before the first event.
-    offset: bytes = b""
-    #: the last event number of each route, in the order in which the graph got to know them
-    numbers: dict[str, int] = {}
-    counters: dict[str, int] = {}
-    #: the addresses of the inputs that the offset is about
-    inputs: list[str] = []
-    #: the step that follows this commit, if it is a probe
-    probe: CrashProbe | None = None
-    #: The offset at which the state began. It is empty for the first stored event.
-    start: bytes = b""
-    rewind: Rewind | None = None
-    marks: ResultMarks = msgspec.field(default_factory=ResultMarks)
-    missing: MissingInput = msgspec.field(default_factory=MissingInput)
-    #: It pauses during a rewind, except that of a reset.
-    backfill: Rewind | None = None
-    #: When the last input was stored, in ns since 1970. 0 before the first.
-    stored_ns: int = 0
-    #: The state id that a rewind has chosen for the next run, or nothing.
-    next_state_id: bytes = b""
-    #: See `TaskProgress`.
-    recomputed_ns: int = NEVER
-    is_recomputing: bool = False
-    #: It changes at the end of a rewind, when the task knows all origins that it still has.
-    epoch_seed: bytes = b""
-    #: Whether it has to know the times of its unread input, and the routes for which its results wait.
-    is_replaying: bool = False
-    held: list[str] = []
-    #: The producer of its outputs, and its position on each, by address.
-    producer: bytes = b""
-    positions: dict[str, ProducerPosition] = {}
-    #: On a node that replaces a retired one: the time of the first event of each input, by address.
-    first_inputs_ns: dict[str, int] = {}
-
-    @classmethod
-    def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHeader:
-        """Return the header of a saved state, or that of a new task.
-
-        :raises WiringError: if the state is that of another kind of consumer
-        :raises StoreDamaged: if it has no valid header
-        """
-        if not has_run(saved):
-            return cls(spec.shape, os.urandom(8), wall_ns)
-        if _HEAD not in saved:
-            name = spec.name.consumer
-            raise WiringError(
-                f"the checkpoint of {name} belongs to a handler or a sink",
-                fix="pass another name=",
-                item=name,
-            )
-        try:
-            head = _HEAD_RECORD.decode(saved[_HEAD])
-        except msgspec.MsgspecError as error:
-            path = spec.name.changelog.text
-            raise StoreDamaged(f"the state in {path} is not valid: {error}", path=path, offset=0) from None
-        if head.shape != spec.shape:
-            raise WiringError(
-                f"the saved state of {spec.name.consumer} belongs to {head.shape}, not to {spec.shape}",
-                fix="declare it as before, or under a new name",
-                item=spec.name.consumer,
-            )
-        return head
-
-    @property
-    def state_id(self) -> bytes:
-        """The state id of the next run."""
-        return self.next_state_id or self.incarnation[:STATE_ID_BYTES]
-
-    def recompute(self, since_ns: int) -> None:
-        """Have the results of the next run supersede the earlier ones from an event time on."""
-        self.next_state_id = os.urandom(STATE_ID_BYTES)
-        self.recomputed_ns = since_ns
-        self.is_recomputing = True
-
-    def begin_incarnation(self) -> None:
-        """Give the outputs new ids."""
-        self.incarnation = self.state_id + os.urandom(8 - STATE_ID_BYTES)
-        self.next_state_id = b""
-        self.numbers = dict.fromkeys(self.numbers, 0)
-
-    def with_positions(self, outputs: list[OutputBatch], producer: bytes, now_ns: int) -> list[OutputBatch]:
-        """Return the next outputs, each with the position from which it continues."""
-        if producer != self.producer:
-            self.producer = producer
-            self.positions = {}
-        placed: list[OutputBatch] = []
-        for output in outputs:
-            position = self.positions.get(output.address, ProducerPosition())
-            if output.count:
-                last_seq = output.first_seq + output.count - 1
-                self.positions[output.address] = position.after(
-                    self.incarnation, last_seq, batch_times(output.meta)[3], now_ns
-                )
-                position = position.before(self.incarnation, output.first_seq)
-            placed.append(msgspec.structs.replace(output, position=position))
-        return placed
-
-    @property
-    def parts(self) -> dict[str, bytes]:
-        """Its contribution to a checkpoint."""
-        return {_HEAD: _HEAD_RECORD.encode(self)}
-
-    def offset_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> ReaderOffset:
-        """Return the offset from which to continue.
-
-        With a new input, reading restarts at the first stored event, and skips the events that were already
-        read.
-
-        :param since_ns: where a new task starts, as in `ReaderOffset`
-        """
-        offset = ReaderOffset.decode(self.offset) if self.offset else ReaderOffset(since_ns=since_ns)
-        addresses = [route.address for route in inputs]
-        if not set(addresses) <= set(self.inputs):
-            offset.stream_offset = StreamOffset()
-            if self.rewind is not None:
-                self.rewind.passed.stream_offset = StreamOffset()
-        self.inputs = addresses
-        return offset
-
-
-_HEAD_RECORD: Final = Codec("pipeline.head", TaskHeader)
 
 
 class TaskGraph:
@@ -301,14 +164,16 @@ class TaskGraph:
                 restore(graph, route, [], number + 1)
             self._taps = self._attach_taps()
 
-        self.rebuild = RebuildGaps(self, lambda: clock.now()[0])
-        #: The inputs that this run's replay needs.
-        self.replayed_inputs = spec.inputs
-        if rewind and rewind.kept:
-            needed = self.rebuild.inputs_of_rebuilt(rewind.kept).values()
-            self.replayed_inputs = tuple(
-                route for route in spec.inputs if any(route in own for own in needed)
-            )
+        self.rebuild = RebuildGaps(
+            spec=spec,
+            head=head,
+            graph=graph,
+            task=self.task,
+            records=self.commands.gaps,
+            rewind=rewind,
+            backfill=self.backfill,
+            now_ns=lambda: clock.now()[0],
+        )
 
     def _prepare_replay(self) -> None:
         if self.repeats is not None:

@@ -484,7 +484,7 @@ class TaskInputs(ABC):
         return self.caught_up or (
             read.furthest >= end
             and not rewind.has_unread_reports(read)
-            and not rewind.unread(read, self._graph.replayed_inputs)
+            and not rewind.unread(read, self._graph.rebuild.replayed_inputs)
         )
 
     def _selected(self, current: CurrentBatch, decoded: DecodedBatch) -> DecodedBatch:
