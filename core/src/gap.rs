@@ -51,7 +51,7 @@ pub enum Cause {
     Lost,
     /// A state was rebuilt without them. Such a gap has a writer of its own, which has no events.
     Rebuild,
-    /// A version of a table came after events that it applies to. This is reported, and taints nothing.
+    /// A version of a table came after events that it applies to.
     LateVersion,
 }
 
@@ -79,7 +79,7 @@ impl Scope {
     }
 
     /// Return a scope that includes both.
-    fn with(&self, other: &Self) -> Self {
+    pub(crate) fn with(&self, other: &Self) -> Self {
         match self.device() {
             _ if self == other => self.clone(),
             Some(device) if other.device() == Some(device) => Self::Device(device.into()),

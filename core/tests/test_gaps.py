@@ -326,6 +326,26 @@ def test_a_version_that_would_have_changed_a_result_is_reported(
     assert consumer.causes == causes
 
 
+@pytest.mark.parametrize("missing", [{}, {"missing": "wait", "wait": "1s"}], ids=["plain", "waiting"])
+@pytest.mark.parametrize("has_next_version", [False, True])
+def test_a_late_version_taints_the_open_windows_that_it_would_have_changed(
+    missing: dict[str, Any], has_next_version: bool
+) -> None:
+    consumer = Consumer(lambda pipe: sums(pipe.lookup_join(TABLE, mf.value[1], **missing)))
+    for key in "ab":
+        consumer.publish("office", 0, 20, key=key, r=TABLE)
+    if has_next_version:
+        consumer.publish("office", 0, 30, key="a", time=10, r=TABLE)
+    for time in (5, 15):
+        for writer in "ab":
+            consumer.publish(writer, time)
+    consumer.publish("office", 16, 2, key="a", time=0, r=TABLE)
+    for writer in "ab":
+        consumer.clock(writer, 40)
+    second = ("a", 30) if has_next_version else ("a", 20, "partial")
+    assert consumer.results == [("a", 20), ("b", 20), second, ("b", 20)]
+
+
 def test_each_device_with_its_own_times_is_an_origin_in_a_local_graph() -> None:
     consumer = Consumer(sums)
     for device in "ab":

@@ -171,7 +171,7 @@ impl Lookup {
                 }
                 Some(Version::Later(_)) | None => continue,
             };
-            self.table.record_use(&key, item.time);
+            self.table.record_use(&key, Some(&item.key), item.time);
             return self.emit(&item, Some(&right), 0, false, out);
         }
         if let (Some(waiting), Some(arrival)) = (&mut self.waiting, arrival) {
@@ -181,7 +181,7 @@ impl Lookup {
             self.counter += 1;
             return waiting.add(item, &arrival, self.counter, out);
         }
-        self.table.record_miss(&own, item.time, out);
+        self.table.record_miss(&own, &item, out);
         match self.settings.missing {
             Some(Missing::None) => self.emit(&item, None, taints, false, out),
             Some(Missing::Drop) if taints | self.gap_taints(&item, None) == 0 => {
@@ -218,7 +218,7 @@ impl Lookup {
             .unwrap_or_default()
         {
             out.release(&left);
-            self.table.record_use(&key, left.time);
+            self.table.record_use(&key, Some(&left.key), left.time);
             self.emit(&left, Some(item), 0, true, out);
         }
     }
@@ -302,7 +302,8 @@ impl Operator for Lookup {
         chunk.values = Column::Zip(vec![left, Column::Same(right.value.clone())]);
         let last = (0..chunk.len()).map(|row| chunk.times.get(row));
         if known.is_some_and(|known| known.state.since != i64::MIN) {
-            self.table.record_use(&None, last.max().unwrap_or(i64::MIN));
+            self.table
+                .record_use(&None, None, last.max().unwrap_or(i64::MIN));
         }
         Ran::Done(chunk)
     }

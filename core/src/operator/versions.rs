@@ -10,14 +10,46 @@ use super::sorted::Sorted;
 use super::watermark::WAIT_MAX;
 use super::{Item, Out, Table};
 
-use crate::gap::{Cause, Gap, Scope};
-use crate::key::covering;
+use crate::gap::{Cause, Gap, Scope, TIMES};
+use crate::key::{covering, covers, is_pair};
+use crate::progress::{News, Progress};
 
 /// Maximum number of keys for which it is remembered that they had no row.
 const MISSED_MAX: usize = 4096;
 
 /// The number of a key, and the time from which a version applies.
 type Place = (u64, i64);
+
+/// The items that have looked up a key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Lookups {
+    /// The latest of their times.
+    until: i64,
+    /// Their keys.
+    scope: Scope,
+}
+
+impl Lookups {
+    /// * `key`: None if the items have several keys
+    fn new(key: Option<&Key>, until: i64) -> Self {
+        let scope = key.map_or(Scope::All, |key| Scope::Key(key.clone()));
+        Self { until, scope }
+    }
+
+    fn add(&mut self, key: Option<&Key>, time: i64) {
+        self.until = self.until.max(time);
+        match &self.scope {
+            Scope::All => {}
+            Scope::Key(known) if Some(known) == key => {}
+            known => {
+                self.scope = match known.with(&Self::new(key, time).scope) {
+                    Scope::Writer => Scope::All,
+                    wider => wider,
+                };
+            }
+        }
+    }
+}
 
 /// The newest version of a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -29,8 +61,8 @@ pub(super) struct Row {
     number: u64,
     /// The versions for the times before this one are gone.
     floor: i64,
-    /// The latest time of an item that has found one of its versions.
-    used_until: i64,
+    /// The items that have found one of its versions.
+    lookups: Option<Lookups>,
 }
 
 /// What a table has for a key and a time.
@@ -47,8 +79,8 @@ pub(super) struct Versions {
     /// The earlier versions in the order in which they became that, each with its key and that time of storage.
     queue: Sorted<u64, (Key, Place, i64)>,
     earlier_max: usize,
-    /// The latest time of an item that has found no row, by each key under which it has looked.
-    missed: Keyed<i64>,
+    /// The items that have found no row, by each key under which they have looked.
+    missed: Keyed<Lookups>,
 }
 
 impl Versions {
@@ -84,7 +116,7 @@ impl Versions {
             since,
             number: 0,
             floor: i64::MIN,
-            used_until: i64::MIN,
+            lookups: None,
         };
         let row = &mut self.rows.touch_keeping_common_or(key, fresh).state;
         if since == row.since || since == i64::MIN {
@@ -113,51 +145,68 @@ impl Versions {
         }
     }
 
-    /// Record that an item with this time has found a version of a key.
-    pub(super) fn record_use(&mut self, key: &Key, time: i64) {
-        self.rows.touch_known(key);
+    /// Record that items up to this time have found a version of a row.
+    ///
+    /// * `key`: that of the items, or None if they have several
+    pub(super) fn record_use(&mut self, row: &Key, key: Option<&Key>, time: i64) {
+        self.rows.touch_known(row);
         if let Some(entry) = self
             .rows
-            .get_mut(key)
+            .get_mut(row)
             .filter(|it| it.state.since != i64::MIN)
         {
-            entry.state.used_until = entry.state.used_until.max(time);
+            let lookups = &mut entry.state.lookups;
+            (lookups.get_or_insert_with(|| Lookups::new(key, time))).add(key, time);
         }
     }
 
-    /// Record that an item with this key and time has found none.
-    pub(super) fn record_miss(&mut self, key: &Key, time: i64, out: &Out) {
-        for key in covering(key).take_while(|_| out.is_durable()) {
-            let latest = &mut self.missed.touch_or(&key, || time).state;
-            *latest = time.max(*latest);
+    /// Record that an item has found no version under the key `wanted`.
+    pub(super) fn record_miss(&mut self, wanted: &Key, item: &Item, out: &Out) {
+        let (key, time) = (Some(&item.key), item.time);
+        for row in covering(wanted).take_while(|_| out.is_durable()) {
+            let entry = self.missed.touch_or(&row, || Lookups::new(key, time));
+            entry.state.add(key, time);
         }
     }
 
-    /// Report a version that applies to items which have passed, unless it has the value that they got.
+    /// Pass on the gap of the results that a version would have changed. There is none if it has the value that they got.
     pub(super) fn report_if_late(&self, key: &Key, item: &Item, out: &mut Out) {
         let used = covering(key).find_map(|key| match self.at(&key, item.time)? {
-            Version::Found(old) if old.value.same(&item.value) => Some(i64::MIN),
+            Version::Found(old) if old.value.same(&item.value) => Some(None),
             Version::Later(_) => None,
-            _ => Some(self.rows.get(&key)?.state.used_until),
+            _ => Some(self.rows.get(&key)?.state.lookups.as_ref()),
         });
-        let until = used.or_else(|| Some(self.missed.get(key)?.state));
-        if let Some(until) = until.filter(|until| item.time <= *until && item.time <= out.arrival())
-        {
+        let Some(lookups) = used.unwrap_or_else(|| Some(&self.missed.get(key)?.state)) else {
+            return;
+        };
+        let until = lookups.until.min(self.applies_until(key, item.time));
+        let scope = match &lookups.scope {
+            Scope::Key(user) if !covers(key.as_deref(), user.as_deref()) => return,
+            Scope::Key(_) => lookups.scope.clone(),
+            _ if is_pair(key.as_deref()) => Scope::Key(key.clone()),
+            wide => wide.clone(),
+        };
+        if item.time <= until && item.time <= out.arrival() {
             let writer = item.origin.id.writer();
-            let gap = Gap::new(
-                Cause::LateVersion,
-                Scope::Key(key.clone()),
-                item.time,
-                until,
-            );
-            out.found(
-                writer,
-                &Gap {
-                    root: writer.producer,
-                    ..gap
-                },
-            );
+            let mut gap = Gap::new(Cause::LateVersion, scope, item.time.max(TIMES.0), until);
+            gap.root = writer.producer;
+            out.found(writer, &gap);
+            out.progress(Progress {
+                origin: writer.origin(0),
+                epoch: 0,
+                news: News::Gap(gap),
+            });
         }
+    }
+
+    /// Return the last time before the first version of a key that is later than `time`.
+    fn applies_until(&self, key: &Key, time: i64) -> i64 {
+        let row = self.rows.get(key).map(|entry| &entry.state);
+        row.filter(|row| row.since > time).map_or(TIMES.1, |row| {
+            let later = (row.number, time + 1)..=(row.number, i64::MAX);
+            let next = self.earlier.range(later).next();
+            next.map_or(row.since, |((_, since), _)| since) - 1
+        })
     }
 
     /// Remove the version that was replaced first, unless the next one is later than `now`.
