@@ -75,10 +75,14 @@ async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
     await mesh.stop("edge")
     await rotate(mesh)
     office = await mesh.start("office")
-    # The values of a `latest` route would be wrong without their beginning.
-    with pytest.raises(GrantDenied, match="reads_since = 2030-01-01"):
-        await office.read(SETPOINT).ready()
+    # Nobody has re-encrypted the values of a `latest` route, so their key comes with the permission.
+    await office.read(SETPOINT).ready()
+    assert values(list(office.graph.latest_by_key(SETPOINT).values())) == [900]
     edge = await mesh.start("edge")
+    await edge.share(SETPOINT).ready()
+    await mesh.advance(10)
+    query = FetchEarlierKey(SETPOINT.address, ZERO, payloads=True)
+    assert (await office.admin.query(EARLIER_KEY, query)).result == "before_permission"
     await store(edge, edge.share(COUNTS), [2])
     await rotate(mesh)
     counts = collect(office)

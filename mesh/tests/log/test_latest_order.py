@@ -10,6 +10,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.storing import collect
+from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 
 RULES = """
@@ -24,6 +25,7 @@ pytestmark = pytest.mark.mesh(rules=RULES)
 MINUTE = 60 * 10**9
 RETAINED = mf.route("plant/kiln/retained", int, retention="7d")
 COMPACTED = mf.route("plant/kiln/compacted", int, latest=True)
+BOTH = mf.route("plant/kiln/both", int, retention="1h", latest=True)
 
 
 def values_of(events: dict[Any, mf.Event[int]]) -> dict[Any, int]:
@@ -35,7 +37,7 @@ async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: 
     mesh = simulated_mesh
     chance = random.Random(seed)
     *panels, kiln = await mesh.start("panel-1", "panel-2", "kiln")
-    readers = [(node, route) for node in (*panels, kiln) for route in (RETAINED, COMPACTED)]
+    readers = [(node, route) for node in (*panels, kiln) for route in (RETAINED, COMPACTED, BOTH)]
     received = [collect(node, route) for node, route in readers]
     for node, route in readers:
         await node.read(route, latest=True).ready()
@@ -45,7 +47,7 @@ async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: 
         for value in range(10 * phase, 10 * phase + 8):
             panel = chance.choice(panels)
             expected[key := chance.choice("abc")] = value
-            for route in RETAINED, COMPACTED:
+            for route in RETAINED, COMPACTED, BOTH:
                 await panel.publish(route, value, key=key)
             await mesh.advance(0.5)
         for outage in outages:
@@ -60,7 +62,7 @@ async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: 
             values = [event.value for event in events if event.key == key]
             assert values == sorted(values)
     office = await mesh.start("office")
-    for route in RETAINED, COMPACTED:
+    for route in RETAINED, COMPACTED, BOTH:
         await office.read(route, latest=True).ready()
         assert values_of(office.graph.latest_by_key(route)) == expected
 
@@ -103,3 +105,69 @@ async def test_a_fleet_has_the_latest_values_of_devices_that_are_offline(
     await simulated_mesh.advance(1)
     assert handled[2:] == [4]
     assert values_of(await office.latest(levels)) == {("panel-1", None): 2, ("panel-2", None): 4}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writer", ["publish", "append", "pipeline"])
+async def test_events_expire_and_the_latest_values_stay(simulated_mesh: SimulatedMesh, writer: str) -> None:
+    mesh = simulated_mesh
+    kiln, office = await mesh.start("kiln", "office")
+    handled: list[int] = []
+    sums = mf.route("plant/kiln/sums", int, retention="7d")
+    office.on(BOTH, name="every")(lambda value: handled.append(value))
+    office.pipe(BOTH).map(mf.value + 0).into(sums, name="copy")
+    if writer == "pipeline":
+        kiln.pipe(RETAINED).map(mf.value + 0).into(BOTH, name="forward")
+
+    async def write(key: str, value: int) -> None:
+        if writer == "append":
+            await kiln.append(BOTH, [(value, {"key": key})])
+        else:
+            await kiln.publish(BOTH if writer == "publish" else RETAINED, value, key=key)
+        await mesh.advance(5)
+
+    for key, value in ("a", 1), ("a", 2), ("b", 3):
+        await write(key, value)
+    history = await office.history(BOTH)
+    assert ([event.value for event in history], history.gaps) == ([1, 2, 3], ())
+    await mesh.skip("9h")
+    await write("b", 4)
+    await mesh.skip("9h")
+    await mesh.advance(60)
+    assert not {1, 2, 3} & {event.value for event in await office.history(BOTH)}
+    assert values_of(await office.latest(BOTH)) == {"a": 2, "b": 4}
+    assert handled == [event.value for event in await office.history(sums)] == [1, 2, 3, 4]
+    assert not any(event.taints for event in await office.history(sums))
+    assert not (await office.diagnostics.report()).rejected
+
+    mesh.wipe_broker()
+    await mesh.advance(120)
+    assert values_of(await office.latest(BOTH)) == {"a": 2, "b": 4}
+    assert handled == [1, 2, 3, 4]
+
+
+@pytest.mark.slow
+async def test_a_reader_finds_the_values_through_the_index(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    images = mf.route("plant/kiln/images", bytes, retention="7d")
+    first, second, office = await mesh.start("panel-1", "panel-2", "office")
+    await second.publish(images, b"old", key="once", until="broker")
+    with mesh.disconnect("panel-2"):
+        await second.publish(images, b"late", key="busy")
+        await mesh.advance(1)
+        for number in range(60):
+            await first.publish(images, bytes([number]) * 50_000, key="busy", until="broker")
+    await mesh.advance(20)
+    before_bytes = mesh.network_bytes("office")
+    events = collect(office, images)
+    await office.read(images, latest=True).ready()
+    await first.publish(images, b"new", key="busy", until="broker")
+    await mesh.advance(2)
+    assert [event.value[:3] for event in events] == [b"old", bytes([59]) * 3, b"new"]
+    assert mesh.network_bytes("office") - before_bytes < 1_500_000
+
+
+@pytest.mark.parametrize("options", [{"retention": "1d", "local": True}, {"retention_events": 5}])
+def test_options_that_do_not_fit_latest_values_are_rejected(options: dict[str, Any]) -> None:
+    with pytest.raises(WiringError, match="retention"):
+        COMPACTED.with_options(**options)

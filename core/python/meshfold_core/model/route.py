@@ -126,7 +126,7 @@ class Route(RouteBase, Generic[T]):
 
     @property
     def latest(self) -> bool:
-        """Whether the mesh retains only the latest value of each key, like a compacted topic."""
+        """Whether the latest value of each key outlives the retention, as in a compacted topic."""
         return self._declared.latest
 
     @property
@@ -157,7 +157,7 @@ class Route(RouteBase, Generic[T]):
     @property
     def has_history(self) -> bool:
         """Whether the mesh stores every event, and not only the latest values."""
-        return self.is_durable and not self.latest
+        return self.retention is not None or (self.is_durable and not self.latest)
 
     @cached_property
     def address(self) -> str:
@@ -229,7 +229,9 @@ class Route(RouteBase, Generic[T]):
         """
         if self.local:
             raise WiringError(f"{self.text} is local, so no other site can read it", item="site")
-        return Route(self.addr.at_site(site), self.schema, self.secrecy, False, _Declared(latest=self.latest))
+        # The link decides how long events are retained. With `latest`, this only says that there are any.
+        declared = _Declared(self.retention if self.latest else None, latest=self.latest)
+        return Route(self.addr.at_site(site), self.schema, self.secrecy, False, declared)
 
     def at(self, address: Address) -> Route[T]:
         """Return a copy of this route with a different address."""
@@ -354,7 +356,8 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         Beyond it, the oldest events are deleted
     :param retention_events: the maximum number of retained events, unlimited by default. A later run can
         raise any of the three retention limits, but only `meshfold route retention` can lower one
-    :param latest: makes the route durable, but retains only the latest value of each key, with no age limit
+    :param latest: the latest value of each key never expires. Without `retention`, the route is durable, and
+        retains only these values
     :param linger: how long the producer of a durable route may batch events, at most one hour. Batched events
         share one frame, which saves space on disk and bandwidth between sites. They are buffered in memory,
         so a crash loses them. Closing the node, or waiting for `reached`, flushes them immediately
@@ -413,14 +416,12 @@ def _validate(
         if limit is not None and (type(limit) is not int or limit not in valid):
             fix = f"use a whole number from {valid.start} to {valid[-1]}"
             raise WiringError(f"{name} cannot be {limit!r:.80}", fix=fix, item=name)
-    if latest and (retention, retention_events) != (None, None):
+    if latest and retention is None and retention_events is not None:
         raise WiringError(
-            "latest=True stores one value of each key, so retention= and retention_events= do not apply",
-            fix="omit them; retention_bytes= limits its size",
-            item="retention",
+            "retention_events= needs a retention", fix='add retention="7d"', item="retention_events"
         )
-    if local and retention is None:
-        raise WiringError("local=True needs a retention", fix='add retention="7d"', item="local")
+    if local:
+        _check_local(retention, latest=latest)
     if retention is None and not latest:
         for name, option in (
             ("retention_bytes", retention_bytes),
@@ -435,6 +436,17 @@ def _validate(
     return _Declared(
         *limits, latest, _linger_text(linger), compress, local, _max_age_text(max_age, retention)
     )
+
+
+def _check_local(retention: Duration | None, *, latest: bool) -> None:
+    if retention is None:
+        raise WiringError("local=True needs a retention", fix='add retention="7d"', item="local")
+    if latest:
+        raise WiringError(
+            "the values of a local route cannot outlive its retention",
+            fix="omit local= or latest=",
+            item="local",
+        )
 
 
 def max_age_ns(max_age: Duration | None) -> int | None:

@@ -17,6 +17,7 @@ from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.protocol.latest_routes import has_snapshots
 
 __all__ = ("BatchDecoder", "DecodedBatch", "incomplete_input")
 
@@ -70,7 +71,8 @@ class BatchDecoder:
                 stored = await self._log.state(batch.route)
                 if stored is not None and stored.delivery == "latest":
                     raise incomplete_input(batch.route)
-                self._reject("snapshot", batch.route.text)
+                if stored is None or not has_snapshots(stored.delivery):
+                    self._reject("snapshot", batch.route.text)
             return DecodedBatch([], is_refused=True)
         try:
             return DecodedBatch(await self._converted(batch, self._intakes[given]))

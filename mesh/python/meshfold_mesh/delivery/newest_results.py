@@ -1,4 +1,4 @@
-"""`NewestResults`: keeps the newest window of each key last on a route that only has latest values."""
+"""`NewestResults`: keeps the newest window of each key last in the graph of the node that publishes it."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ KEYS_MAX: Final = 100_000
 class NewestResults:
     """The newest provisional result of each key of one route.
 
-    A device that returns corrects old windows. Readers must get those final results, but the value that was
-    published last is the latest one. So the newest provisional result is repeated after them.
+    A device that returns corrects old windows. Readers must get those final results, but a graph and a live
+    route have no store to order them, and retain the last event. So the newest provisional result is
+    repeated after them.
     """
 
     def __init__(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -188,6 +189,8 @@ class DurableLog:
         )
         self._local = _LocalParts(scope, LocalOutboxes(me, sealing, self.last_purge))
         #: The tracker of this node and, on a link node, one for each site.
+        #: by the address of a `latest` route: what all writers of this node have stored in this run
+        self.stored_bytes = Counter[str]()
         self._quota_trackers: dict[str, QuotaTracker] = {}
         #: Whether this node has written or read a shreddable route since it started.
         self.uses_shreddable_route = False
@@ -405,6 +408,8 @@ class DurableLog:
             )
         finally:
             quota_tracker.end(size_bytes, seq)
+        if route.latest:
+            self.stored_bytes[route.address] += len(data)
         return seq, digest
 
     async def store_with_retries(
@@ -710,9 +715,16 @@ class DurableLog:
         return (await self.watch.current(route.address)).generation
 
     async def trim(
-        self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0
+        self,
+        route: Route[Any],
+        before_seq: int,
+        generation: str | None = None,
+        mark: int = 0,
+        *,
+        stored_ns: int = 0,
+        key_epochs: tuple[int, ...] = (),
     ) -> bool:
-        """Remove the entries of a `latest` route or a changelog before a number.
+        """Remove the entries of a `latest` route or a changelog before a number. See `TrimRequest`.
 
         Return False, and remove none, if the broker has lost data.
 
@@ -721,7 +733,9 @@ class DurableLog:
         :raises MeshfoldError: the same as for `declare`
         """
         query, declared = self._declaration(route)
-        trim = TrimRequest(route.address, before_seq, generation or declared.generation, mark)
+        trim = TrimRequest(
+            route.address, before_seq, generation or declared.generation, mark, stored_ns, key_epochs
+        )
         done = (await self._voters.ask(DURABLE_TRIM, trim)).done
         if not done:
             await self._declare(query)

@@ -52,6 +52,7 @@ __all__ = (
     "is_progress",
     "is_replaceable",
     "is_retirement",
+    "is_snapshot",
     "pack",
     "progress_batch",
     "schema_tag_of",
@@ -173,6 +174,11 @@ def is_retirement(header: Header) -> bool:
 def is_progress(frame: bytes) -> bool:
     """Return whether a frame claims to be a progress report. It does not check the frame."""
     return frame[SCHEMA_ID] == PROGRESS_SCHEMA
+
+
+def is_snapshot(frame: bytes) -> bool:
+    """Return whether a frame claims to be a part of a snapshot. It does not check the frame."""
+    return frame[SCHEMA_ID] == SNAPSHOT_SCHEMA
 
 
 class ProducerId(NamedTuple):

@@ -10,6 +10,7 @@ from meshfold_core.durations import to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.route import Route
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
 
 __all__ = ("ReadOptions", "ShareOptions", "require_durable", "require_reachable")
@@ -38,7 +39,7 @@ class ShareOptions:
         :raises WiringError: if the route is live, or an argument is invalid or does not apply to it
         """
         require_durable(route, "it is not stored")
-        if route.latest and outbox_bytes is not None:
+        if not route.has_history and outbox_bytes is not None:
             fix = "use retention_bytes= on the route"
             raise WiringError("outbox_bytes= does not apply to latest values", fix=fix, item="outbox_bytes")
         if route.local and outbox_bytes is not None:
@@ -54,6 +55,8 @@ class ShareOptions:
             else to_seconds(route.retention, "retention")
         )
         retention = Retention(age_s, route.retention_bytes or SIZE_BYTES, route.retention_events)
+        if route.latest and route.has_history:
+            return cls(HISTORY_AND_LATEST, retention, outbox_bytes or SIZE_BYTES, token)
         if route.latest:
             # The store must never be full before a snapshot replaces its entries.
             return cls("latest", retention, retention.size_bytes // 4, token)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from meshfold_consensus import Fence
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
-from meshfold_core.errors import WiringError
+from meshfold_core.errors import Fenced, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
@@ -20,18 +21,24 @@ from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.base.reply import iterate_in
 from meshfold_mesh.live import Bridge, Publisher
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.history.scanner import Scanner
+from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.log.local_client import LocalClient
 from meshfold_mesh.log.options import ReadOptions, ShareOptions
 from meshfold_mesh.log.payloads import StoredPayloads
 from meshfold_mesh.log.subscriptions.graph_reader import GraphReader, ReplayReader, StreamReader
 from meshfold_mesh.log.subscriptions.incoming import DurableReader
 from meshfold_mesh.log.subscriptions.latest import LatestReader
+from meshfold_mesh.log.subscriptions.latest_batches import LatestBatch, OwnLatestFollower, latest_batches
+from meshfold_mesh.log.subscriptions.latest_follower import LatestFollower
+from meshfold_mesh.log.subscriptions.outbox_values import OutboxValues
 from meshfold_mesh.log.subscriptions.store_order import StoreOrder
 from meshfold_mesh.log.writing.attribution import RouteAttribution
 from meshfold_mesh.log.writing.indexer import Indexer
@@ -53,13 +60,12 @@ from meshfold_mesh.protocol.store import DURABLE_WRITER_ADDED
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_security import Identity, Keyring
 
-if TYPE_CHECKING:
-    from meshfold_mesh.log.history.scanner import Scanner
-
 __all__ = ("DurableRoutes",)
 
 #: Live readers never apply backpressure to a durable route.
 LIVE_FLOW: Final = FlowPolicy("isolate", None, "none", "queued", "drop_oldest")
+#: The seconds that `follow_latest` waits for the store, before it reads the outboxes.
+STORE_S: Final = 5.0
 
 
 class DurableRoutes:
@@ -95,6 +101,7 @@ class DurableRoutes:
         self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer, self._indexer)
         self._shares: dict[str, DurablePublisher] = {}
         self._reads: dict[str, DurableReader] = {}
+        self._outbox_values: dict[str, OutboxValues] = {}
         self._replays = itertools.count()
         self._scope = scope.child("bridges")
         scope.defer(self.earlier.stop)
@@ -271,7 +278,6 @@ class DurableRoutes:
     def scanner(self, route: Route[Any], timeout_s: float) -> Scanner:
         """Return a scanner for one query about a route."""
         from meshfold_mesh.log.history.local_scanner import LocalScanner
-        from meshfold_mesh.log.history.scanner import Scanner
 
         if not route.local:
             return Scanner(self.log, self._diagnostics.refusals, route, timeout_s)
@@ -284,12 +290,41 @@ class DurableRoutes:
 
         It raises the errors of `Node.history`.
         """
+        self._require_values(route)
+        await self._flush(route, timeout_s)
+        return self.scanner(route, timeout_s)
+
+    def _require_values(self, route: Route[Any]) -> None:
         if not self._trust.allows(Action.OWN, route):
             self._trust.require(Action.PAYLOAD_OPEN, route)
+
+    async def _flush(self, route: Route[Any], timeout_s: float) -> None:
+        """Wait until the store has what this node has published, unless it never will."""
         for share in list(self._shares.values()):
             if share.state != "closed" and route.addr.covers(share.route.addr):
-                await share.reached("local" if share.route.local else "broker", timeout_s)
-        return self.scanner(route, timeout_s)
+                with contextlib.suppress(Fenced):
+                    await share.reached("local" if share.route.local else "broker", timeout_s)
+
+    def follow_latest(
+        self, route: Route[Any], selection: Selection, timeout_s: float, *, offline: bool
+    ) -> AsyncGenerator[LatestBatch]:
+        """See `Inspector.follow_latest`."""
+        self._require_values(route)
+        if route.local or (offline and route.has_history and self.shared(route.address) is not None):
+            store_s = timeout_s if route.local else min(timeout_s, STORE_S)
+            scanner = self.scanner(route, store_s)
+            follower: LatestFollower = OwnLatestFollower(
+                scanner=scanner,
+                selection=selection,
+                outboxes=self._outbox_values.setdefault(route.address, OutboxValues(self.log, route)),
+                flush=partial(self._flush, route, store_s),
+                now_ms=self._me.clock.now_ms,
+                timeout_s=timeout_s,
+            )
+        else:
+            scanner = self.scanner(route, timeout_s)
+            follower = LatestFollower(scanner, selection)
+        return iterate_in(self._scope.loop, latest_batches(follower, scanner, selection))
 
     def attributions(self) -> list[RouteAttribution]:
         """Return the attributions of the shared routes. Thread-safe."""
@@ -336,6 +371,9 @@ class DurableRoutes:
         :raises WiringError: if this process does not own the node's folder
         """
         self.require_folder(route)
+        if route.latest and self.shared(route.address) is None:
+            # That bridge writes the snapshots.
+            self.share(route, options, None, express=False, fence=None)
         return RouteWriter(
             me=self._me,
             scope=scope,

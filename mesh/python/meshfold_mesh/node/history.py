@@ -51,7 +51,7 @@ async def read_latest(
     """See `Node.latest`."""
     from meshfold_mesh.log.history.latest import LatestSearch
 
-    if route.retention is None and not route.latest:
+    if not route.is_durable:
         raise WiringError(
             f"{route.text} is a live route, so it has no stored values",
             fix="declare it with retention= or latest=True, or use node.stream",

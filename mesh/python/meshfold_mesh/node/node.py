@@ -423,7 +423,7 @@ class Node:
         :param outbox_bytes: for a route with `retention`, the size of its outbox on this node's disk.
             Defaults to 256 MiB
         :param token: for a route with `latest=True`, the fencing token of this node's leadership. Values with
-            a lower token are then ignored
+            a lower token are then ignored, and `publish` raises `Fenced` once this node has seen a higher one
         :raises ConfigError: if `grace` is too short or too long
         :raises GrantDenied: if this node has no grant with OWN on the route
         :raises SchemaMismatch: if the route was shared before with an incompatible schema of the same
@@ -451,8 +451,8 @@ class Node:
         kept in the outbox, so if the broker loses them, consumers depend on this node until you call this
         method again.
 
-        :param event: an event from `graph.payloads.publish_file` or `forward`, on a shared durable route that
-            is not a `latest` route
+        :param event: an event from `graph.payloads.publish_file` or `forward`, on a shared route with
+            `retention`
         :param timeout: how long the upload may make no progress
         :raises WiringError: for any other event
         :raises TooLarge: if the file is larger than half of `retention_bytes`
@@ -513,9 +513,9 @@ class Node:
 
         On a live route, the handler gets the events that are published after its start, and failures are
         only counted. A handler that cannot keep up loses the oldest events,
-        which are also counted. A route with `latest=True` is handled like a live route, except that each run
-        starts with the newest stored value of each key. If this node and the producer disagree on whether the
-        route is durable, `meshfold status` reports a problem.
+        which are also counted. A route with `latest=True` and no `retention` is handled like a live route,
+        except that each run gets the values of `latest`, and then the events that replace them. If this node
+        and the producer disagree on whether the route is durable, `meshfold status` reports a problem.
 
         :param concurrency: the maximum number of concurrent calls, up to 1,024. If it is greater than 1,
             events without a key are handled in no particular order
@@ -617,8 +617,8 @@ class Node:
         """Return the events of a route as an async iterator: `async for event in node.stream(orders)`.
 
         The node subscribes to the route automatically, and reads a durable route from the broker's store. On
-        a `latest` route, the stream starts with the current values. A stream saves no offset, and it
-        unsubscribes when it is garbage collected.
+        a `latest` route, a stream without `since` or `batches` has the current values, and then the events
+        that replace them. A stream saves no offset, and it unsubscribes when it is garbage collected.
 
         A stream that starts `now` never applies backpressure. If its buffer is full, the oldest event is
         dropped and counted. It is therefore safe to open one for each client of a web application. A stream
@@ -888,8 +888,8 @@ class Node:
 
         :param since: for a route with `retention`, where to start: a position as for `stream`. Defaults to
             `"first"`
-        :param latest: start with the newest stored value of each key. This works on any durable route, and is
-            implied if the route has `latest=True`
+        :param latest: deliver the values of `Node.latest`, and then the events that replace them. This works
+            on any durable route. Without `since`, it is implied if the route has `latest=True`
         :raises GrantDenied: if this node has no grant with META_READ on the route
         :raises WiringError: if an option does not apply to the route, this node already reads the route with
             different options, or it already reads 16,384 live routes
@@ -1218,9 +1218,10 @@ class Node:
     ) -> Reply[dict[FullKey, Event[T]]]:
         """Return the most recently published event of each device and key of a durable route, from the store.
 
-        No producer has to run. A key is missing if all its events have expired, predate this node's
-        permission, or do not match the schema. An event is under its `full_key`: under `(device, key)` if it
-        has a device, and otherwise under its key, which can be None.
+        No producer has to run. A key is missing if its events do not match the schema. Unless the route has
+        `latest=True`, it is also missing if they have all expired, or predate this node's permission. An
+        event is under its `full_key`: under `(device, key)` if it has a device, and otherwise under its key,
+        which can be None. A lower fencing token never replaces a higher one.
 
         Among the results of windows, it returns the last update of the newest window, which can be
         provisional. The correction of an earlier window does not replace it.

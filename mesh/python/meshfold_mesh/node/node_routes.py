@@ -102,6 +102,9 @@ class NodeRoutes:
         is_stored = stored is not None
         if until is not None:
             _require_level(r, until, is_stored=is_stored)
+        if stored is not None and stored.highest_token:
+            # The readers in this node's graph would get the event before the voters reject it.
+            stored.require_leadership()
         if not envelope.get("parents"):
             envelope = in_active_trace(session.diagnostics.recorder, envelope)
         envelope = with_current_inputs(envelope)
@@ -185,7 +188,7 @@ class NodeRoutes:
             from meshfold_mesh.log.options import ReadOptions, require_durable
 
             require_durable(r, "since= and latest= do not apply")
-            if not (latest or r.latest):
+            if not latest and r.has_history and (since is not None or not r.latest):
                 options = ReadOptions("at_least_once", parse_position("first" if since is None else since))
             elif since is None:
                 options = ReadOptions("latest")
@@ -196,20 +199,21 @@ class NodeRoutes:
     def ensure_read(self, r: Route[Any], session: Session) -> None:
         """Read a route with default options, unless it is read already or never leaves this node."""
         with self._lock:
-            if not is_private(r) and not session.bridges.is_read(r.address):
+            # `read` rejects a route with both if it is already read for every event.
+            if not is_private(r) and ((r.latest and r.has_history) or not session.bridges.is_read(r.address)):
                 self.read(r)
 
     def stream(self, r: Route[T], now: ParsedPosition, capacity: int, *, provisional: bool) -> EventStream[T]:
         """See `Node.stream`, for the position `now`. All such streams of a route share one reader."""
-        has_history = r.has_history
-        graph = self._tail_graph(r) if has_history else self._lifecycle.graph
+        is_tail = r.has_history and not r.latest
+        graph = self._tail_graph(r) if is_tail else self._lifecycle.graph
         stream = graph.stream(
             r, replay_latest=r.latest, capacity=capacity, overflow="drop_oldest", provisional=provisional
         )
         if not r.is_durable:
             stream.exclude(partial(self._is_retained, now.value))
         try:
-            read = partial(self._tail, r, now) if has_history else partial(self.ensure_read, r)
+            read = partial(self._tail, r, now) if is_tail else partial(self.ensure_read, r)
             self._lifecycle.declare(f"the stream of {r.text}", read)
         except BaseException:
             stream.close()

@@ -46,8 +46,8 @@ LISTED_MAX: Final = 16 * ROUTES_MAX
 #: A route cannot state a longer retention, except `forever`.
 _AGE_S_MAX: Final = 366 * 86_400
 
-#: Whether the mesh stores no events of a route, the latest one of each key, or all within the retention.
-Storage = Literal["live", "latest", "history"]
+#: Whether the mesh stores no events of a route, the latest of each key, all within the retention, or both.
+Storage = Literal["live", "latest", "history", "history_and_latest"]
 
 
 class LookedUpRoute(Route[Any]):
@@ -92,6 +92,7 @@ class DeclaredRoute(Record, frozen=True, kw_only=True):
                 retention="forever" if limits.age_s is None or limits.age_s > _AGE_S_MAX else limits.age_s,
                 retention_bytes=limits.size_bytes,
                 retention_events=limits.events,
+                latest=self.storage == "history_and_latest",
             )
         return LookedUpRoute(address, route.schema, route.secrecy, False, route._declared)  # pyright: ignore[reportPrivateUsage]
 

@@ -164,7 +164,9 @@ class DeclareRoute(ChangeRequest, frozen=True):
     """The query `durable_declare`: the sender is going to store a route."""
 
     route: RouteName
-    delivery: Annotated[str, msgspec.Meta(pattern=r"\A(at_least_once|effectively_once|latest)\Z")]
+    delivery: Annotated[
+        str, msgspec.Meta(pattern=r"\A(at_least_once|effectively_once|latest|history_and_latest)\Z")
+    ]
     retention: WantedRetention
     #: the description of its schema; with `large_schema_id`, only the schema's kind, name and version
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)]
@@ -327,6 +329,8 @@ class RouteState(Record, frozen=True):
     expired_writers: Annotated[list[ExpiredWriter], msgspec.Meta(max_length=EXPIRED_WRITERS_MAX)] = []
     #: whether a writer has used `Node.append`, or has lost events that its later frames do not follow
     lacks_positions: bool = False
+    #: with `HISTORY_AND_LATEST`: the last entry that a snapshot includes. The values are in the later ones
+    compacted: StreamOffset = StreamOffset()
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""
@@ -539,13 +543,17 @@ class CheckResponse(Record, frozen=True):
 class TrimRequest(ChangeRequest, frozen=True):
     """The query `durable_trim`: remove a state route's entries before a number.
 
-    It has no effect if the generation has changed.
+    It has no effect if the generation has changed. With `HISTORY_AND_LATEST`, it only lets them expire.
     """
 
     route: str
     before_seq: Count
     generation: str
     mark: Count = 0
+    #: for a snapshot of latest values: when the entry before `before_seq` was stored
+    stored_ns: Count = 0
+    #: and the epochs of the route's key before the snapshot was built
+    key_epochs: Annotated[tuple[Count, ...], msgspec.Meta(max_length=16)] = ()
 
 
 class TrimResponse(Record, frozen=True):

@@ -11,7 +11,6 @@ from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import ConfigError, MeshfoldError, TransportTimeout
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
-from meshfold_core.model.keys import FullKey
 from meshfold_core.model.route import Route, Secrecy
 from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.declarations import DeclaredRoute, Storage
@@ -42,7 +41,6 @@ __all__ = (
     "MeshRoute",
     "ReadArguments",
     "RouteCatalog",
-    "current_values",
     "describe_route",
     "find_route",
     "latest_stored",
@@ -287,7 +285,7 @@ async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
     route = (await require_declaration(node, Address.parse(text))).route()
     if not route.is_durable:
         return route, ReadArguments()
-    return route, {"latest": True} if route.latest else {"since": "last"}
+    return route, {"since": "last"} if route.has_history else {"latest": True}
 
 
 async def latest_stored(
@@ -299,14 +297,3 @@ async def latest_stored(
     """
     latest = await node.latest(route, device=device, key=key, timeout=LOAD_S)
     return sorted(latest.values(), key=lambda event: (event.time, event.seq))
-
-
-async def current_values(
-    node: Node, route: Route[Any], device: str | None = None, key: str | None = None
-) -> dict[FullKey, Event[Any]]:
-    """Return the stored values that a reader of a route from `find_route` does not receive, by key.
-
-    Raises the same errors as `Node.latest`.
-    """
-    events = await latest_stored(node, route, device, key) if route.has_history else []
-    return {event.full_key: event for event in events}

@@ -77,6 +77,7 @@ class Channel(msgspec.Struct):
     outgoing: bool
     #: identifies the hash chain; the sender picks a new id if the two ends disagree
     id: bytes
+    #: see `Offer`
     latest: bool
     floor: ChannelOffset = ChannelOffset()
     head: ChannelOffset = ChannelOffset()
@@ -102,6 +103,13 @@ class Channel(msgspec.Struct):
     held: StoredTotals = StoredTotals()
     #: why the receiver currently rejects the channel
     refused: str = ""
+    #: see `Offer`
+    has_history: bool = False
+
+    @property
+    def skips_values(self) -> bool:
+        """Whether the route retains only its latest values, so that a snapshot makes up for any event."""
+        return self.latest and not self.has_history
 
     @property
     def theirs(self) -> ChannelOffset:

@@ -85,7 +85,7 @@ class ChannelExporter:
         """Return whether new values should stay in the store, where snapshots replace them."""
         channel = self._channel
         rules = self._rules
-        if not (channel.latest and covered(rules.newest_first, self._route.address)):
+        if not (channel.skips_values and covered(rules.newest_first, self._route.address)):
             return False
         lag_ms = self._journal.lag_ms(channel)
         return lag_ms > STALE_INTERVALS * rules.interval_ms
@@ -156,7 +156,7 @@ class ChannelExporter:
         for voucher, group in groupby(self._thin_reports(collected), lambda pair: pair[0]):
             self._append(voucher, [frame for _, frame in group])
         # A snapshot has the effect of the events that `latest` removes.
-        skipped = 0 if channel.latest else collector.skipped
+        skipped = 0 if channel.skips_values else collector.skipped
         if collected or skipped != channel.skipped:
             channel.cursor = collector.cursor
             channel.skipped = skipped

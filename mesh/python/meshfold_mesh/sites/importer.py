@@ -14,6 +14,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.log import DurableLog, ProducerId, Retention, Sections
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, fill_entries
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.protocol.store import CheckResponse, DeclareResponse
 from meshfold_mesh.sites.channel import Channel
@@ -97,13 +98,14 @@ class ChannelImporter:
         channel = self._channel
         rules = self._rules
         retention = Retention(None if channel.latest else rules.retention_s, rules.retention_bytes)
+        delivery = "at_least_once"
+        if channel.latest:
+            delivery = HISTORY_AND_LATEST if channel.has_history else "latest"
         if not self._voucher and (state := await self._log.state(self.mirror)) is not None:
             with contextlib.suppress(SchemaMismatch):
                 self.mirror = Route(self.mirror.addr, Schema.from_descriptor(state.schema))
         while True:
-            declared = await self._log.declare(
-                self.mirror, "latest" if channel.latest else "at_least_once", retention
-            )
+            declared = await self._log.declare(self.mirror, delivery, retention)
             generation = declared.generation
             if channel.cursor not in (b"", generation.encode()):
                 self._journal.totals.refills += 1

@@ -160,9 +160,13 @@ class LinkJournal:
         """The channels of both directions."""
         return [*self.outgoing.values(), *self.incoming.values()]
 
-    def add_channel(self, route: str, channel_id: bytes, *, outgoing: bool, latest: bool) -> Channel:
+    def add_channel(
+        self, route: str, channel_id: bytes, *, outgoing: bool, latest: bool, has_history: bool = False
+    ) -> Channel:
         """Return a new, empty channel."""
-        channel = Channel(len(self.channels) + 1, route, outgoing, channel_id, latest)
+        channel = Channel(
+            len(self.channels) + 1, route, outgoing, channel_id, latest, has_history=has_history
+        )
         (self.outgoing if outgoing else self.incoming)[route] = channel
         return channel
 

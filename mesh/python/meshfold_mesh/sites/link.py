@@ -20,6 +20,7 @@ from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_core.schema import Schema
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.enrolment.link_grants import carried, carries, selects
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST, has_snapshots
 from meshfold_mesh.protocol.limits import REPLAYED_HANDSHAKES, SITE_HANDSHAKES, SITE_JOURNAL
 from meshfold_mesh.protocol.link_report import LinkReport
 from meshfold_mesh.protocol.link_table import LinkTable
@@ -235,12 +236,11 @@ class SiteLink:
                 continue
             # The declaration may change while the link runs, so the policy alone decides about plaintext.
             route = Route(_parse(text), Schema.bytes(), "none")
-            latest = listed.delivery == "latest"
             if covered(self._rules.metadata_first, text):
-                self._export(route, METADATA, latest=latest)
-            self._export(route, "", latest=latest)
+                self._export(route, METADATA, listed.delivery)
+            self._export(route, "", listed.delivery)
 
-    def _export(self, route: Route[Any], suffix: str, *, latest: bool) -> None:
+    def _export(self, route: Route[Any], suffix: str, delivery: str) -> None:
         journal = self.journal
         name = route.address + suffix
         channel = journal.outgoing.get(name)
@@ -249,7 +249,13 @@ class SiteLink:
                 "sending", f"a link carries at most {CHANNELS_MAX} routes; select fewer in `sends`"
             )
             return
-        channel = channel or journal.add_channel(name, os.urandom(8), outgoing=True, latest=latest)
+        channel = channel or journal.add_channel(
+            name,
+            os.urandom(8),
+            outgoing=True,
+            latest=has_snapshots(delivery),
+            has_history=delivery == HISTORY_AND_LATEST,
+        )
         exporter = self.exporters[name] = self._parts.exporter(journal, channel, route, self.settings)
         self._keep(f"sending {route.text}{suffix}", exporter.fill)
         if not suffix and not is_mirror(name):

@@ -128,7 +128,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
     #: increases with each offer for this route within one run
     serial: Number
     route: _Text
-    #: whether the route retains only its latest values, which never expire
+    #: whether the route has latest values, which never expire
     latest: bool
     floor: ChannelOffset
     head: ChannelOffset
@@ -138,6 +138,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
     #: the store
     skipped: Number = 0
     unread: Number = 0
+    #: with `latest`: whether the route also has a retention
+    has_history: bool = False
 
 
 class PartialBundle(NamedTuple):

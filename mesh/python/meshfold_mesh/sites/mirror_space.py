@@ -42,8 +42,8 @@ class MirrorSpace:
     def stored(self, size_bytes: int, *, has_events: bool) -> None:
         """Record a new entry of the mirror."""
         self._room_bytes -= size_bytes + ENTRY_BYTES
-        # A `latest` route has no retention time that could be shortened.
-        if self._room_bytes < 0 and has_events and not self._channel.latest:
+        # A route with only latest values has no retention time that could be shortened.
+        if self._room_bytes < 0 and has_events and not self._channel.skips_values:
             self._asks_left = ASKS_AFTER
 
     def ask_in_s(self) -> float | None:

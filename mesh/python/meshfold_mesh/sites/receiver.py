@@ -107,7 +107,9 @@ class ChannelReceiver:
         channel = journal.incoming.get(route)
         if channel is None and refused:
             return ChannelReceipt(offer.channel, offer.serial, ChannelOffset(), refused=refused)
-        channel = channel or journal.add_channel(route, offer.channel, outgoing=False, latest=offer.latest)
+        channel = channel or journal.add_channel(
+            route, offer.channel, outgoing=False, latest=offer.latest, has_history=offer.has_history
+        )
         self._told.setdefault(route, (None, 0))
         jumps = channel.id != offer.channel or channel.head.bundles < floor.bundles
         channel.refused = refused or (BEHIND if jumps and channel.done < channel.head.bundles else "")

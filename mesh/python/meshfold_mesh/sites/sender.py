@@ -188,6 +188,7 @@ class ChannelSender:
             lag_ms,
             channel.skipped,
             channel.unread,
+            channel.has_history,
         )
         self._offers = _Offers(serial, self._offers.answered, offer, mono_ms)
         return offer

@@ -10,6 +10,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.keys import EARLIER_KEY, EarlierKey, FetchEarlierKey
+from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.voter.control import Control
@@ -85,7 +86,8 @@ class EarlierKeyHandlers:
         if self._has_predecessor(sender, address):
             # It has to know the times and keys of the stored events, so that it does not repeat them.
             held.append(HeldPermission("m", address.text, 0))
-        allowed = self._has_present_values(address) or all(
+        is_limited = any(self._book.opens_since(sender.tag, action, address) for action in wanted.values())
+        allowed = self._has_latest_values(address, request.epochs, is_limited=is_limited) or all(
             may_have(key_class, address, period, capabilities, held) for key_class in wanted
         )
         self._audit.record(
@@ -102,14 +104,20 @@ class EarlierKeyHandlers:
         writers = StoreCatalog(self._control.log, self._control.rules).writers(address.text)
         return any(tag.hex() in writers for tag in self._control.members.predecessors(sender.name))
 
-    def _has_present_values(self, address: Address) -> bool:
-        """Return whether this is a `latest` route of another site.
+    def _has_latest_values(self, address: Address, epochs: tuple[int, ...], *, is_limited: bool) -> bool:
+        """Return whether a key may be needed for the values of a `latest` route.
 
-        No owner re-encrypts the values of such a route after a key rotation.
+        Only a running writer re-encrypts them after a key rotation, and nobody does at another site.
+
+        :param is_limited: whether the reader's grant names a time from which it may read
         """
         from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 
-        if address.site is None:
+        catalog = StoreCatalog(self._control.log, self._control.rules)
+        record = catalog.route(address.text)
+        head = catalog.head()
+        if record is None or head is None or not has_snapshots(record.delivery):
             return False
-        record = StoreCatalog(self._control.log, self._control.rules).route(address.text)
-        return record is not None and record.delivery == "latest"
+        if address.site is not None:
+            return True
+        return not is_limited and epochs >= catalog.usage(address.text, head.generation).snapshot_epochs

@@ -306,9 +306,10 @@ class EntryReader:
             (consumer.fail if must_end else consumer.finish)()
 
     def skip_to(self, stream_offset: StreamOffset) -> None:
-        """Let the next consumer begin after a message. Only while `is_bypassed`."""
-        assert self._consumer is not None
-        self._after = self._consumer.last = stream_offset
+        """Let the next consumer begin after a message. Only before `open`, or while `is_bypassed`."""
+        self._after = stream_offset
+        if self._consumer is not None:
+            self._consumer.last = stream_offset
 
     @property
     def last_seq(self) -> int | None:

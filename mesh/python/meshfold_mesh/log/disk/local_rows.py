@@ -396,6 +396,11 @@ class LocalOutboxes:
         outboxes = (rows for route in routes if route.local for rows in self.local(route.addr))
         return max((rows.evicted[1] * 10**6 for rows in outboxes if rows.evicted_events), default=0)
 
+    def kept_since_ns(self, address: Address) -> int:
+        """Return the time since which the outboxes of a route have evicted no row."""
+        evicted = (rows.evicted for rows in self.readable if rows.address == address)
+        return max((at_ms + 1 for number, at_ms in evicted if number), default=0) * 10**6
+
     def offer(self, rows: LocalRows) -> None:
         """Let consumers read an outbox that is loaded. Idempotent."""
         if rows not in self.readable:

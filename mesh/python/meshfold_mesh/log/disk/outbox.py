@@ -105,6 +105,8 @@ class Outbox:
         self.is_open = False
         #: the last row that was added, and that was confirmed
         self.last = self.confirmed = 0
+        #: if it has the latest values of its route: the last row that a snapshot includes. Later ones stay
+        self.compacted: int | None = None
         #: the last row of the earlier runs
         self.last_at_start = 0
         #: the last row that is not a progress report. Nobody waits for later ones
@@ -375,7 +377,7 @@ class Outbox:
         """
         size_bytes = min(retention.size_bytes, self.limit_bytes * 3 // 4)
         excess = OutboxTotals(
-            self.confirmed,
+            self.confirmed if self.compacted is None else min(self.confirmed, self.compacted),
             self.rows.events - (retention.events or self.rows.events),
             self.size_bytes - size_bytes,
         )

@@ -67,7 +67,7 @@ class EventLookup:
             return
         state = index.states[scanner.route.address]
         if state.delivery == "latest":
-            for value in await scanner.latest_values(scanner.route):
+            for value in await scanner.latest_values(scanner.route, state):
                 self._add(value, take, is_copy=value.producer != value.sender)
             return
         self._has_expired = bool(state.expired_events)

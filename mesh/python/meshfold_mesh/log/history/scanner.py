@@ -21,6 +21,7 @@ from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.writing.snapshots import load_values
 from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import filter_batch
 from meshfold_security import Header
@@ -33,10 +34,12 @@ T = TypeVar("T")
 class Scanner:
     """Reads one route for one query. Its events do not enter the graph.
 
-    :param timeout_s: how long the query may make no progress
+    :param timeout_s: how long the query may make no progress; None for no limit
     """
 
-    def __init__(self, log: DurableLog, refusals: Refusals, route: Route[Any], timeout_s: float) -> None:
+    def __init__(
+        self, log: DurableLog, refusals: Refusals, route: Route[Any], timeout_s: float | None
+    ) -> None:
         self.log = log
         self.refusals = refusals
         self.route = route
@@ -76,7 +79,7 @@ class Scanner:
 
     def on_progress(self) -> None:
         """Restart the timeout."""
-        if not self._timeout.expired():
+        if self._timeout_s is not None and not self._timeout.expired():
             self._timeout.reschedule(asyncio.get_running_loop().time() + self._timeout_s)
 
     async def index(self, device: str | None = None) -> RouteIndex | None:
@@ -132,11 +135,12 @@ class Scanner:
         finally:
             await batches.close()
 
-    async def latest_values(self, route: Route[Any]) -> Iterable[Batch]:
-        """Return the values of a route with `latest=True`, which has snapshots instead of an index."""
+    async def latest_values(self, route: Route[Any], state: RouteState) -> Iterable[Batch]:
+        """Return the values of a route with `latest=True`, from its last snapshot and the later events."""
         async with self.log.follow([route]) as reader:
+            reader.entries.skip_to(state.compacted)
             await reader.entries.open()
-            tables = await load_values(self.refusals, self.log, reader)
+            tables = await load_values(self.refusals, self.log, reader, None, self.on_progress)
         self.on_progress()
         return (value.batch() for value in tables[route.address])
 

@@ -27,6 +27,7 @@ from meshfold_mesh.log.entry import (
     has_gaps,
     is_progress,
     is_retirement,
+    is_snapshot,
 )
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.coalescer import FrameCoalescer
@@ -36,6 +37,7 @@ from meshfold_mesh.log.reading.frames import Crossing, StoredFrame, StoredFrames
 from meshfold_mesh.log.reading.lost_entries import LostEntries
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.log.reading.site_frames import SiteFrames
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.store import FollowResponse
 from meshfold_security import Header, Opened
 
@@ -84,6 +86,10 @@ class BrokerBatches:
         self.progress = progress
         #: whether those with gaps are returned in any case
         self.reads_gaps = False
+        #: whether it returns the snapshots of a route that also has a history
+        self.reads_snapshots = False
+        #: the addresses of such routes
+        self._with_both: set[str] = set()
         #: whether payloads are decrypted, if this node may read them
         self.reads_payloads = True
         self._opener = opener
@@ -286,7 +292,7 @@ class BrokerBatches:
     def _may_skip(self, route: Route[Any]) -> bool:
         """Return whether a reader may skip a route's first events.
 
-        The values of a `latest` route, and the changelog of a task, would be wrong without them.
+        A route with only latest values, and the changelog of a task, would be wrong without them.
         """
         if route.addr.layer == "internal":
             return False
@@ -295,6 +301,15 @@ class BrokerBatches:
             return True
         state = self.entries.following.routes.get(route.address)
         return state is not None and state.delivery != "latest"
+
+    async def _has_both(self, route: Route[Any]) -> bool:
+        """Return whether a route is known to have both a history and latest values."""
+        address = route.address
+        if address not in self._with_both:
+            state = self.entries.following.routes.get(address) or await self._proofs.state(address, ASK_S)
+            if state is not None and state.delivery == HISTORY_AND_LATEST:
+                self._with_both.add(address)
+        return address in self._with_both
 
     def _look_ahead(self) -> None:
         """Request the keys of all new routes that are queued, so that they arrive in one response."""
@@ -307,11 +322,12 @@ class BrokerBatches:
 
     async def _take(self, frame: StoredFrame) -> Batch | None:
         self._runs.forget()
+        route = frame.route
         is_unwanted = not self.progress and is_progress(frame.data)
         is_unwanted = is_unwanted and not (self.reads_gaps and has_gaps(Header.parse(frame.data)))
+        is_unwanted |= is_snapshot(frame.data) and not self.reads_snapshots and await self._has_both(route)
         if is_unwanted or (self._copies and frame.crossing is None and self._is_copy(frame)):
             return None
-        route = frame.route
         given = self._routes.given(route)
         if given.placeholders and route.address not in self.deduplicator.offset.first_keys:
             self._look_ahead()

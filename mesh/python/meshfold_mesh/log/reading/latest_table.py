@@ -6,6 +6,7 @@ token are ignored. A snapshot keeps the ranks of its values, so it does not matt
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Iterator
 from itertools import islice, repeat
@@ -21,7 +22,8 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold_mesh.log.latest_order import EventRank, capped_hlc, fencing_token
 from meshfold_mesh.log.offset import ReaderOffset
-from meshfold_native import newest_in_batch
+from meshfold_mesh.protocol.supersessions import NEVER
+from meshfold_native import filter_batch, newest_in_batch
 
 __all__ = ("FENCE", "SNAPSHOT_PART", "LatestTable", "LatestValue", "SnapshotPart")
 
@@ -152,6 +154,15 @@ class LatestTable:
         ordered = sorted(self._keys.values(), key=lambda value: (value[0].batch.hlc, value[1][1]))
         return map(LatestValue._make, ordered)
 
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def copy(self) -> LatestTable:
+        """Return a table with the same values."""
+        table = copy.copy(self)
+        table._keys = dict(self._keys)
+        return table
+
     def get(self, key: str | None) -> LatestValue | None:
         """Return the value of an encoded full key."""
         return LatestValue(*self._keys[key]) if key in self._keys else None
@@ -174,9 +185,10 @@ class LatestTable:
         if len(self._keys) > keys_max:
             self._keys = {value.key: value for value in islice(self, len(self._keys) - keys_max // 2, None)}
 
-    def apply(self, batch: Batch) -> list[LatestValue] | None:
+    def apply(self, batch: Batch, superseded_ns: int = NEVER) -> list[LatestValue] | None:
         """Apply a batch. Return the values that a reader gets for it, or None if it gets the whole batch.
 
+        :param superseded_ns: the time from which a rewind has superseded its events
         :raises FrameRejected: with reason `batch` or `snapshot` if it is malformed
         """
         token = fencing_token(batch)
@@ -184,11 +196,11 @@ class LatestTable:
         if batch.schema_id == SNAPSHOT_SCHEMA:
             self._apply_part(batch, token)
         elif token >= self.token:
-            changes = self._apply_events(batch, token)
+            changes = self._apply_events(batch, token, superseded_ns)
         self.token = max(self.token, token)
         return changes
 
-    def _apply_events(self, batch: Batch, token: int) -> list[LatestValue] | None:
+    def _apply_events(self, batch: Batch, token: int, superseded_ns: int) -> list[LatestValue] | None:
         events = newest_in_batch(
             batch.meta, batch.payload, batch.route.addr.tag, batch.producer, batch.incarnation
         )
@@ -197,8 +209,13 @@ class LatestTable:
         if batch.seen:
             events = [event for event in events if event[1] >= batch.first_seq + batch.seen]
         frame = _Frame(_head(batch), token, token)
+        if superseded_ns < NEVER:
+            kept = {batch.first_seq + index for index in filter_batch(batch.meta, None, superseded_ns, None)}
+            values = [LatestValue(frame, event) for event in events if event[1] in kept]
+            changes = self._compare(values)
+            return values if changes is None else changes
         task_token = batch.token - token
-        is_newest = frame.batch.hlc >= self._hlc and task_token >= self._task_token and not batch.late
+        is_newest = frame.batch.hlc > self._hlc and task_token >= self._task_token and not batch.late
         if is_newest and set(map(itemgetter(4), events)) == {None}:
             # The usual case needs no loop in Python.
             self._keys.update(zip(map(itemgetter(0), events), zip(repeat(frame), events), strict=True))

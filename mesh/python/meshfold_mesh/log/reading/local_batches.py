@@ -263,7 +263,7 @@ class LocalBatches:
         header = Header.parse(unpack(row.frames)[0])
         if header.hlc < run.first_hlc:
             return True
-        if header.schema_id == PROGRESS_SCHEMA:
+        if header.schema_id in (PROGRESS_SCHEMA, SNAPSHOT_SCHEMA):
             # It does not show its place in the run. The search then ends at an earlier row.
             return False
         opened = self._opener.open_row(reader.route, row, Action.OWN, reader.rows.keys)

@@ -331,6 +331,10 @@ class LogReader:
             return states | self._batches.local_states
         return states
 
+    def include_snapshots(self) -> None:
+        """Return the snapshots of a route with a history, too."""
+        self._broker.reads_snapshots = True
+
     def unseen(self, route: Route[Any]) -> int:
         """See `MissingEvents.unseen`."""
         return self.missing.unseen(route)

@@ -29,7 +29,7 @@ from meshfold_mesh.log.subscriptions.cursor import decode_cursor, encode_cursor
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.supersessions import NEVER
 
-__all__ = ("Follower", "StreamBatch")
+__all__ = ("Follower", "StreamBatch", "valid_events")
 
 T = TypeVar("T")
 
@@ -79,7 +79,7 @@ class Follower(Generic[T]):
                 batch = await reader.poll(join=True)
                 events: list[Event[T]] = []
                 if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
-                    events = await self._valid_events(batch)
+                    events = await valid_events(self._log, self._intake, batch)
                     offset.missed += batch.count - batch.seen - len(events)
                     if (since_ns := self._log.supersessions.superseded_ns(batch)) < NEVER:
                         events = [event for event in events if event.time < since_ns]
@@ -109,9 +109,7 @@ class Follower(Generic[T]):
             return ReaderOffset()
         if self._is_shared and not await self._is_online():
             # Evicted rows are only at the broker.
-            outboxes = [rows for rows in self._log.outboxes.readable if rows.address == self._route.addr]
-            evicted_ms = max((rows.evicted[1] + 1 for rows in outboxes if rows.evicted[0]), default=0)
-            return ReaderOffset(since_ns=evicted_ms * 10**6)
+            return ReaderOffset(since_ns=self._log.outboxes.kept_since_ns(self._route.addr))
         state = await self._log.state(self._route) if start.kind == "now" else None
         return ReaderOffset() if state is None else ReaderOffset(state.newest)
 
@@ -122,13 +120,18 @@ class Follower(Generic[T]):
                 return True
         return False
 
-    async def _valid_events(self, batch: Batch) -> list[Event[Any]]:
-        try:
-            events, invalid = self._intake.events(batch)
-        except DecodeError:
-            return []
-        except SchemaMismatch as error:
-            if await self._log.awaits_newer_program(batch):
-                raise
-            events, invalid = self._intake.incompatible_events(batch, error)
-        return [event for event in events if event.seq not in invalid]
+
+async def valid_events(log: DurableLog, intake: Intake, batch: Batch) -> list[Event[Any]]:
+    """Return the new events of a batch that can be decoded.
+
+    :raises SchemaMismatch: if it has a newer version of the schema
+    """
+    try:
+        events, invalid = intake.events(batch)
+    except DecodeError:
+        return []
+    except SchemaMismatch as error:
+        if await log.awaits_newer_program(batch):
+            raise
+        events, invalid = intake.incompatible_events(batch, error)
+    return [event for event in events if event.seq not in invalid]

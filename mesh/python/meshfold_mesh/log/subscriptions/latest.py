@@ -3,116 +3,72 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+import contextlib
 from collections.abc import Callable, Iterable
 from functools import cached_property
-from typing import Final
+from itertools import groupby
 
-from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.log.latest_order import fencing_token
+from meshfold_mesh.log.history.scanner import Scanner
+from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.log.offset import ReaderOffset
-from meshfold_mesh.log.reading.latest_table import LatestTable, LatestValue, SnapshotPart
+from meshfold_mesh.log.reading.latest_table import LatestValue
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.log.subscriptions.incoming import DurableReader
+from meshfold_mesh.log.subscriptions.latest_follower import TURN_VALUES, LatestFollower
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
-from meshfold_mesh.log.writing.snapshots import check_token, load_values
 from meshfold_native import batch_keys, split_key
 
 __all__ = ("LatestReader",)
 
-#: Values after which other tasks get a turn.
-TURN_VALUES: Final = 256
-#: Loads that may meet a replaced key before the reader fails.
-#: A running owner encrypts the values again meanwhile.
-LOADS_MAX: Final = 4
-#: The keys of a route whose values it keeps, in order to compare new events with them.
-KEYS_MAX: Final = 262_144
-
 
 class LatestReader(DurableReader):
-    """A reader of the latest values of a route. It is ready when the graph has all stored values.
-
-    If it has missed events, it loads all values again, and delivers those that it does not have.
-    """
+    """Delivers what a `LatestFollower` finds. It is ready when the graph has all stored values."""
 
     #: For a reader into the node's graph: returns the node's own bridge of a route, by its address.
     shared: Callable[[str], DurablePublisher | None] | None = None
 
     @cached_property
-    def _tables(self) -> defaultdict[str, LatestTable]:
-        """The latest values that it has read, by the address of their route."""
-        return defaultdict(lambda: LatestTable(ReaderOffset()))
+    def _follower(self) -> LatestFollower:
+        follower = LatestFollower(Scanner(self._log, self._refusals, self.route, None), Selection())
+        follower.on_reader = self._on_reader
+        follower.on_missed = lambda batch: self._drop(batch, "coalesced", batch.missed)
+        follower.may_use_index = lambda: not self._has_own_events()
+        return follower
 
-    @cached_property
-    def _applied(self) -> ReaderOffset:
-        """The events whose effect the graph has."""
-        return ReaderOffset()
+    def _has_own_events(self) -> bool:
+        """Return whether `_unread_keys` needs to know which events of this node are stored."""
+        outboxes = self._log.outboxes.readable
+        return self.shared is not None and any(self.route.addr.covers(rows.address) for rows in outboxes)
+
+    def _on_reader(self, log_reader: LogReader) -> None:
+        self._log_reader = log_reader
 
     async def _read(self) -> None:
-        for attempt in range(1, LOADS_MAX + 1):
-            try:
-                return await self._load_and_follow()
-            except GrantDenied as error:
-                if attempt == LOADS_MAX or error.fields.get("action") != "REPLAY_READ":
-                    raise
+        async with contextlib.aclosing(self._follower.updates()) as updates:
+            async for values, batch in updates:
+                assert self._log_reader is not None
+                read = self._log_reader.offset
+                if batch is not None:
+                    await self._take_events(batch, values, read)
+                    continue
+                # This reader waits for no queue. So only one load, whose size is limited,
+                # may exceed their capacity.
+                keep = not self._queues.full()
+                for address, loaded in groupby(values or (), lambda value: value.frame.batch.route.address):
+                    self._fence(address)
+                    await self._deliver_values(address, loaded, read, keep=keep)
+                self._working()
 
-    async def _load_and_follow(self) -> None:
-        async with self._log.follow([self.route]) as log_reader:
-            self._log_reader = log_reader
-            await self._open(log_reader)
-            loaded = await load_values(self._refusals, self._log, log_reader)
-            # This reader waits for no queue. So only one load, whose size is limited,
-            # may exceed their capacity.
-            keep = not self._queues.full()
-            while loaded:
-                await self._include(*loaded.popitem(), log_reader.offset, keep=keep)
-            self._applied.merge(log_reader.offset)
-            log_reader.offset.merge(self._applied)
-            self._working()
-            async for batch in log_reader:
-                try:
-                    if not await self._take(log_reader, batch):
-                        return
-                except FrameRejected as error:
-                    self._refusals.reject(error.reason, self.route.text)
+    def _fence(self, address: str) -> None:
+        """Keep `Node.publish` with a lower token from replacing the values in the graph."""
+        if self.shared is not None and (share := self.shared(address)) is not None:
+            share.highest_token = max(share.highest_token, self._follower.tables[address].token)
 
-    async def _include(self, address: str, loaded: LatestTable, read: ReaderOffset, *, keep: bool) -> None:
-        table = self._tables[address]
-
-        def add_if_new(value: LatestValue) -> bool:
-            rank = value.rank
-            is_applied = self._applied.has(value.frame.batch.source, rank.seq, rank.seq, rank.hlc)
-            return value.frame.entry_token >= table.token and not is_applied and table.add(value)
-
-        await self._deliver_values(address, filter(add_if_new, loaded), read, keep=keep)
-        table.token = max(table.token, loaded.token)
-
-    async def _take(self, log_reader: LogReader, batch: Batch) -> bool:
-        """Apply a new batch. Return False if the values have to be loaded again."""
-        if batch.late or batch.missed:
-            self._drop(batch, "coalesced", batch.missed)
-            return False
-        table = self._tables[batch.route.address]
-        if fencing_token(batch) > table.token:
-            await check_token(self._log, log_reader, batch)
-            table.token = batch.token
-        if batch.schema_id == SNAPSHOT_SCHEMA:
-            part, _ = SnapshotPart.of(batch)
-            ranges = ((source, *span) for source, seen in part.offset.sources.items() for span in seen.ranges)
-            return part.index + 1 < part.count or all(self._applied.has(*span) for span in ranges)
-        await self._take_events(table, batch, log_reader.offset)
-        table.limit(KEYS_MAX)
-        applied = self._applied.touch(batch.source)
-        if applied.snapshot_ms:
-            applied.correct_snapshot(batch.first_seq, batch.hlc)
-        applied.add(batch.first_seq, batch.last_seq)
-        return True
-
-    async def _take_events(self, table: LatestTable, batch: Batch, read: ReaderOffset) -> None:
+    async def _take_events(self, batch: Batch, changes: list[LatestValue] | None, read: ReaderOffset) -> None:
         address = batch.route.address
-        changes = table.apply(batch)
+        table = self._follower.tables[address]
+        self._fence(address)
         is_own = (batch.producer, batch.incarnation) == (self._graph.producer, self._graph.incarnation)
         if changes is None and (is_own or not self._unread_keys(address, read)):
             await self._deliver(batch, batch.seen, keep=False)

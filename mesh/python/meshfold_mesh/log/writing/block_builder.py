@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, has_gaps
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, has_gaps
 from meshfold_mesh.log.summary import BlockEvents, BlockSummary, key_hash
 from meshfold_native import batch_keys, batch_times, report_gaps, split_key
 from meshfold_security import Header
@@ -31,7 +31,7 @@ class BlockBuilder:
         """Add a batch with its metadata section. Raises `DecodeError` if that is malformed."""
         if has_gaps(header):
             self._add_gaps(EntryHeader.unwrap(section)[1])
-        if header.schema_id == PROGRESS_SCHEMA:
+        if header.schema_id in (PROGRESS_SCHEMA, SNAPSHOT_SCHEMA):
             return
         envelope, meta = EntryHeader.unwrap(section)
         first_ns, last_ns, min_ns, max_ns = batch_times(meta)

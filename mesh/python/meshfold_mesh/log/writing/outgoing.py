@@ -101,6 +101,8 @@ class DurablePublisher(Publisher):
         self._holding = asyncio.Lock()
         self._held: list[Row] = []
         self._envelope = EntryHeader(options.token.number if options.token else 0)
+        #: the highest fencing token that this node has seen on the route
+        self.highest_token = 0
         self._has_begun = False
         #: the last events that readers have acknowledged
         self._acknowledged = Acknowledgements()
@@ -153,7 +155,7 @@ class DurablePublisher(Publisher):
             await asyncio.sleep(CONFIRM_S)
         self._committer.wake()
         self.writer.start(self._each_round)
-        if self.options.delivery == "latest":
+        if self.route.latest:
             snapshots = self._snapshots = SnapshotWriter(
                 me=self._me,
                 keyring=keyring,
@@ -162,13 +164,20 @@ class DurablePublisher(Publisher):
                 route=self.route,
                 outbox=self.outbox,
                 envelope=self._envelope,
-                add=self.writer.add,
+                retention=self.options.retention,
+                add=self._add_snapshot,
             )
             self._storing.spawn("writing snapshots", self._compact(snapshots))
-        else:
+        if self.route.has_history:
             self._storing.spawn("reporting progress", self._report_progress())
         await self.outbox.until(lambda: self._is_ready() or self.writer.refusal)
         self._show_state()
+
+    async def _add_snapshot(self, parts: list[list[bytes]]) -> None:
+        # Its rows must not reach the disk before those that a source holds back.
+        async with self._holding:
+            for frames in parts:
+                self.writer.add(frames)
 
     async def _report_progress(self) -> None:
         while True:
@@ -239,9 +248,16 @@ class DurablePublisher(Publisher):
         if token is not None and (state := await self._log.state(self.route)) and state.token > token.number:
             self._sender.verify_soon()
             assert self._live is not None
+            self.highest_token = state.token
             await self._live.close()
+            self.require_leadership()
+
+    def require_leadership(self) -> None:
+        """Raise `Fenced` if this node knows of a writer with a higher token than its own."""
+        token = self.options.token
+        if token is not None and self.highest_token > token.number:
             what = f"{self.route.text} has a newer writer than {token}"
-            raise Fenced(what, name=token.election, token=token.number, highest=state.token)
+            raise Fenced(what, name=token.election, token=token.number, highest=self.highest_token)
 
     @property
     def pending(self) -> int:
@@ -251,7 +267,7 @@ class DurablePublisher(Publisher):
     @property
     def _keeps_open(self) -> bool:
         """Whether the next batch may stay open. Snapshots and sources add rows of their own."""
-        return self._linger.is_busy and self.options.delivery != "latest" and self.outbox.send_early
+        return self._linger.is_busy and not self.route.latest and self.outbox.send_early
 
     def _next_stamp(self) -> int:
         """Return a timestamp for the next batch.

@@ -27,6 +27,7 @@ from meshfold_mesh.log.writing.indexer import Indexer
 from meshfold_mesh.log.writing.local_index import LocalIndex
 from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.store import DeclareResponse
 
 __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
@@ -78,6 +79,8 @@ class RouteWriter:
         self.must_match = False
         rows = log.outboxes.get(committer.store, key, route.addr)
         self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early)
+        if options.delivery == HISTORY_AND_LATEST and rows.is_shared:
+            self.outbox.compacted = 0
         route_indexer = None if options.delivery == "latest" or route.local else indexer.of(route)
         self._local_index = LocalIndex(log.opener, rows, route) if route.local else None
         #: None if readers do not wait for this outbox

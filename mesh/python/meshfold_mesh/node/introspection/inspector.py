@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
     from meshfold_mesh.log.history.reader import TakeEvents
     from meshfold_mesh.log.history.selection import Selection
+    from meshfold_mesh.log.subscriptions.latest_batches import LatestBatch
 
 __all__ = ("Inspector", "Peer", "Peers")
 
@@ -305,6 +306,28 @@ class Inspector:
 
         scanner = await self._store.routes.value_scanner(route, timeout_s)
         return await HistoryReader(scanner, selection, Cursor()).run(take) or []
+
+    def follow_latest(
+        self,
+        route: Route[Any],
+        timeout_s: float,
+        *,
+        device: str | None = None,
+        key: str | None = None,
+        offline: bool = False,
+    ) -> AsyncGenerator[LatestBatch]:
+        """Yield the events of `Node.latest` as one batch, and then the events that replace them.
+
+        It includes provisional results, drops nothing, and raises the same errors as that method. Close the
+        iterator before the node stops.
+
+        :param timeout_s: how long loading the values may make no progress
+        :param offline: if this node shares the route and cannot reach the store, use its outboxes
+        """
+        from meshfold_mesh.log.history.selection import Selection
+
+        selection = Selection(key=key, device=device)
+        return self._store.routes.follow_latest(route, selection, timeout_s, offline=offline)
 
     async def own_local_route(self, address: Address) -> LocalRoute:
         """See `LocalClient.locate`."""

@@ -229,7 +229,7 @@ class PipelineRunner:
         FailureLog(self._me.name, graph).start(scope)
         replayed: list[Route[Any]] = []
         for route in stored:
-            if route.latest:
+            if not route.has_history:
                 self._store.routes.read_latest(scope, route, graph)
             elif not any(other != route and other.addr.covers(route.addr) for other in stored):
                 replayed.append(route)

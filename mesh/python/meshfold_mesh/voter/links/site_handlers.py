@@ -19,6 +19,7 @@ from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.enrolment.link_grants import carries, selects
 from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.limits import SITE_VOTER_CHANGES
 from meshfold_mesh.protocol.links import LinkedSite, ReportRevocations, SignedRevocations, SiteQuery
 from meshfold_mesh.protocol.retirements import VOTERS_GROUP
@@ -130,7 +131,7 @@ class SiteHandlers:
             address,
             writer.identity,
             query.key_epochs,
-            token=route.token if route.delivery == "latest" else None,
+            token=route.token if has_snapshots(route.delivery) else None,
             voters_pub=self._registry.voters_pub(recipient),
             mirror=mirror_of(address, recipient.our_name).addr,
             description=description_of(query.schema_id, route.schemas),

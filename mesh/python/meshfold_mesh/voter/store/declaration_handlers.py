@@ -32,7 +32,9 @@ from meshfold_mesh.protocol.declarations import (
     ListDeclarations,
     LiveRejections,
     LiveRoute,
+    Storage,
 )
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.store import DeclareRoute, WantedRetention
@@ -58,6 +60,7 @@ COMPARED_MAX: Final = 256
 REASON_CHARACTERS_MAX: Final = 800
 #: Each of these actions allows a member to see the declaration of a route.
 _USING: Final = Action.META_READ | Action.OWN | Action.DECLARE | Action.WRITE_REQUEST
+_STORAGE: Final[dict[str, Storage]] = {"latest": "latest", HISTORY_AND_LATEST: "history_and_latest"}
 
 
 class DeclarationHandlers:
@@ -236,7 +239,7 @@ def _declared(address: str, record: RouteRecord, *, is_listed: bool) -> Declared
     is_live = record.delivery == LIVE
     return DeclaredRoute(
         address=address,
-        storage="live" if is_live else "latest" if record.delivery == "latest" else "history",
+        storage="live" if is_live else _STORAGE.get(record.delivery, "history"),
         retention=None if is_live else record.retention,
         secrecy=record.secrecy,
         schema=parse_description(record.outline if is_outline else record.schemas[-1]),

@@ -20,6 +20,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.schema.changes import StepBudget
 from meshfold_core.schema.codec import one_line
 from meshfold_core.schema.descriptor import parse_description
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import DeclareRoute, Retention
@@ -166,7 +167,11 @@ class DeclarationRules:
 
 
 def _storage_text(delivery: str) -> str:
-    return {LIVE: "as a live route", "latest": "with latest=True"}.get(delivery, "with retention=")
+    return {
+        LIVE: "as a live route",
+        "latest": "with latest=True",
+        HISTORY_AND_LATEST: "with retention= and latest=True",
+    }.get(delivery, "with retention=")
 
 
 def _schema_text(description: bytes) -> str:

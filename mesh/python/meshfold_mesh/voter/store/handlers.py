@@ -29,6 +29,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import ListedTask
+from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocatedRoute, LocateRoute
 from meshfold_mesh.protocol.purge import (
     DURABLE_PURGE,
@@ -630,7 +631,9 @@ class StoreHandlers:
         """
         address = self._require(sender, Action.OWN, query.route).text
         async with self._monitor.checked(address) as ledger:
-            if address in ledger.routes and not is_compacted(address, ledger.routes[address]):
+            record = ledger.routes.get(address)
+            is_latest = record is not None and has_snapshots(record.delivery)
+            if record is not None and not (is_latest or is_compacted(address, record)):
                 raise WiringError(
                     f"events of {query.route} are removed only by its retention",
                     fix="see `meshfold route retention`",
@@ -642,7 +645,9 @@ class StoreHandlers:
                 and query.generation == ledger.head.generation
                 and query.before_seq <= end
             )
-            if valid:
+            if valid and is_latest:
+                await ledger.record_snapshot(query, address)
+            elif valid:
                 await ledger.trim(address, query.before_seq, query.mark)
             return TrimResponse(valid)
 

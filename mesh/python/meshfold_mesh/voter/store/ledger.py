@@ -24,7 +24,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import is_mirror
-from meshfold_mesh.protocol.store import DeclareResponse, Quota
+from meshfold_mesh.protocol.store import DeclareResponse, Quota, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.attester import Attester
 from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
@@ -356,6 +356,10 @@ class Ledger:
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
         """See `RouteUsages.trim`."""
         await self._usages.trim(address, before_seq, mark)
+
+    async def record_snapshot(self, query: TrimRequest, address: str) -> None:
+        """See `RouteUsages.record_snapshot`."""
+        await self._usages.record_snapshot(query, address)
 
     async def accept_losses(self, addresses: list[str]) -> int:
         """See `RouteUsages.accept_losses`."""

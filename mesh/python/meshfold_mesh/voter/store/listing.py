@@ -57,6 +57,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         expired_ns=usage.expired_ns,
         writers=len(usage.last_entries),
         lacks_positions=bool(usage.appenders) or usage.recorded.lacks_abandoned_rows,
+        compacted=usage.compacted,
     )
 
 

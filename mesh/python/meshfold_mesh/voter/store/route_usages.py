@@ -18,9 +18,10 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.log.entry import events_in, unpack
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.expired_run import ExpiredRun
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
-from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_mesh.protocol.store import StreamOffset, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.purger import Purger
 from meshfold_mesh.voter.store.quotas import Quotas
@@ -132,9 +133,12 @@ class RouteUsages:
             usage = self.of(address)
             expired = usage.expired_events
             extents = usage.extents
-            if now_ns and usage.expire_rows(self._routes[address].retention, now_ns):
+            record = self._routes[address]
+            if now_ns and usage.expire_rows(record.retention, now_ns):
                 self.unsaved.add(address)
-            if usage.expire(self._routes[address].retention, now_ns):
+            # A link cannot read what the snapshots in a mirror include. A mirror has no age limit instead.
+            keeps_latest = record.delivery == HISTORY_AND_LATEST and not is_mirror(address)
+            if usage.expire(record.retention, now_ns, keeps_latest=keeps_latest):
                 usage.expired_before_link = {
                     site: usage.expired_before_link.get(site, expired)
                     for site, patterns in sent_patterns().items()
@@ -169,6 +173,17 @@ class RouteUsages:
         usage.mark = max(usage.mark, mark)
         self._unscheduled.add(address)
         await self._save_floor(address)
+
+    async def record_snapshot(self, query: TrimRequest, address: str) -> None:
+        """Record a snapshot of latest values. Unless the route has a history, remove what it includes."""
+        usage = self.of(address)
+        usage.snapshot_epochs = max(usage.snapshot_epochs, query.key_epochs)
+        if self._routes[address].delivery != HISTORY_AND_LATEST:
+            return await self.trim(address, query.before_seq)
+        if query.before_seq - 1 > usage.compacted.seq:
+            usage.compacted = StreamOffset(query.before_seq - 1, query.stored_ns)
+        self._unscheduled.add(address)
+        await self.expire({address}, 0)
 
     async def _save_floor(self, address: str) -> None:
         usage = self.of(address)

@@ -98,6 +98,10 @@ class RouteUsage(msgspec.Struct):
     previous_runs: dict[bytes, tuple[int, int]] = {}
     #: the writers that have used `Node.append`
     appenders: list[bytes] = []
+    #: see `RouteState.compacted`
+    compacted: StreamOffset = StreamOffset()
+    #: no latest value needs a key of earlier epochs; the next generation begins with it
+    snapshot_epochs: tuple[int, ...] = ()
 
     @property
     def lacks_expected(self) -> bool:
@@ -115,6 +119,7 @@ class RouteUsage(msgspec.Struct):
             schemas=schemas,
             recorded=self.recorded,
             appenders=self.appenders,
+            snapshot_epochs=self.snapshot_epochs,
             last_entries={tag: last for tag, last in self.last_entries.items() if tag not in self.extents},
             retired={tag: (retired_ms, 0) for tag, (retired_ms, _) in self.retired.items()},
             expired_ns=self.expired_ns,
@@ -261,11 +266,16 @@ class RouteUsage(msgspec.Struct):
             span.entries += 1
             span.events += events
 
-    def expire(self, retention: Retention, now_ns: int) -> bool:
-        """Raise the floor above the spans that are beyond the retention. Return whether there were any."""
+    def expire(self, retention: Retention, now_ns: int, *, keeps_latest: bool = False) -> bool:
+        """Raise the floor above the spans that are beyond the retention. Return whether there were any.
+
+        :param keeps_latest: whether the entries after `compacted` stay in any case
+        """
         before = self.floor_seq
         while self.spans:
             oldest = self.spans[0]
+            if keeps_latest and oldest.entry_seq > self.compacted.seq:
+                break
             has_enough = retention.events is not None and self.events - oldest.events >= retention.events
             if not has_enough and not _is_too_old(oldest.last_ns, now_ns, retention):
                 if self.limited_bytes <= retention.size_bytes:
