@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
+from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +17,9 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.actors import Effects
 from meshfold.mesh import Reply
 from meshfold.testing import SimulatedMesh
-from meshfold_connectors.api.offline_latest import OfflineLatest
 from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.conformance.peers import ServerProcess
+from meshfold_mesh.log.subscriptions.latest_batches import LatestBatch
 
 FILE = """
 format = "meshfold-network/1"
@@ -65,21 +67,33 @@ async def test_latest_values_are_served_in_a_second_outage_after_an_eviction(
     mesh = simulated_mesh
     gateway = await mesh.start("gateway")
     parts = parts_of(gateway)
-    offline = OfflineLatest(gateway, RAW)
+
+    def follow() -> contextlib.aclosing[AsyncGenerator[LatestBatch]]:
+        return contextlib.aclosing(gateway.diagnostics.inspector.follow_latest(RAW, 30, offline=True))
+
+    async def next_values(batches: AsyncGenerator[LatestBatch]) -> dict[Any, int]:
+        return {event.key: event.value for event in (await anext(batches)).events}
 
     async def latest() -> dict[Any, int]:
-        return {
-            key: event.value for key, event in (await Reply(offline.events(30), parts.scope.loop)).items()
-        }
+        async with follow() as batches:
+            return await next_values(batches)
 
+    await gateway.publish(RAW, 0, key="saw", until="broker")
     await gateway.publish(RAW, 1, key="press", until="broker")
     with mesh.disconnect("gateway"):
-        assert await latest() == {"press": 1}
+        assert await latest() == {"press": 1, "saw": 0}
     await gateway.publish(RAW, 2, key="press", until="broker", timeout="2m")
     await mesh.advance(10)
     with mesh.disconnect("gateway"):
-        await Reply(parts.store.routes._shares[RAW.address].outbox.evict_up_to(2), parts.scope.loop)
+        outbox = parts.store.routes._shares[RAW.address].outbox
+        await Reply(outbox.evict_up_to(outbox.last), parts.scope.loop)
         await gateway.publish(RAW, 3, key="kiln")
         assert await latest() == {"kiln": 3}, "the value 1 is outdated"
         await gateway.publish(RAW, 4, key="press")
         assert await latest() == {"kiln": 3, "press": 4}
+    async with follow() as batches:
+        with mesh.disconnect("gateway"):
+            assert await next_values(batches) == {"kiln": 3, "press": 4}
+            await gateway.publish(RAW, 5, key="kiln")
+            assert await next_values(batches) == {"kiln": 5}
+        assert await next_values(batches) == {"saw": 0}, "only the store has it"

@@ -12,7 +12,6 @@ from starlette.requests import Request
 from meshfold_connectors.api.access import Access
 from meshfold_connectors.api.addresses import Kind, address_of
 from meshfold_connectors.api.declarations import DeclarationCache
-from meshfold_connectors.api.offline_latest import OfflineLatest
 from meshfold_connectors.api.queue_pool import QueuePool
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
@@ -31,8 +30,6 @@ class Services:
     access: Access
     routes: DeclarationCache
     queues: QueuePool
-    #: for each declared route, by address
-    offline: dict[str, OfflineLatest]
     #: set when the server stops, which ends the streams
     stopping: asyncio.Event
 

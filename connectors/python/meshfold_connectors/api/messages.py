@@ -195,7 +195,9 @@ class FollowQuery(_Input):
     device: _Device | UnsetType = UNSET
     key: _Key | UnsetType = UNSET
     since: Annotated[str, Meta(description="Where to start: `now`, `first`, or an event time.")] = "now"
-    latest: Annotated[bool, Meta(description="Begin with the latest event of each key.")] = False
+    latest: Annotated[
+        bool, Meta(description="Get the latest event of each key, and those that replace it.")
+    ] = False
     provisional: (
         Annotated[bool, Meta(description="Include provisional results. Defaults to the value of `latest`.")]
         | UnsetType

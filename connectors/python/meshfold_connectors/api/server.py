@@ -16,7 +16,6 @@ from meshfold_connectors.api.addresses import address_of
 from meshfold_connectors.api.app import create_app
 from meshfold_connectors.api.context import Services
 from meshfold_connectors.api.declarations import DeclarationCache
-from meshfold_connectors.api.offline_latest import OfflineLatest
 from meshfold_connectors.api.pages import Pages
 from meshfold_connectors.api.queue_pool import QueuePool
 from meshfold_connectors.endpoint import Reach
@@ -106,8 +105,7 @@ class HttpApi:
         async with Scope("http api", node.graph.problems) as scope:
             access = Access(node, self._public, self._token_grace_ms)
             cache = DeclarationCache(node, scope, routes)
-            offline = {address: OfflineLatest(node, route) for address, route in cache.own.items()}
-            services = Services(node, access, cache, QueuePool(node, access, scope), offline, asyncio.Event())
+            services = Services(node, access, cache, QueuePool(node, access, scope), asyncio.Event())
             try:
                 url = self._start(scope, services)
             except OSError as error:

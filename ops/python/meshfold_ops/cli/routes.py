@@ -19,7 +19,6 @@ from meshfold_core.errors import (
     ConfigError,
     EncodeError,
     GrantDenied,
-    MeshfoldError,
     NoQuorum,
     NotLeader,
     SchemaMismatch,
@@ -28,7 +27,7 @@ from meshfold_core.errors import (
 )
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event, event_document, queried_event
-from meshfold_core.model.keys import is_selected
+from meshfold_core.model.keys import FullKey, is_selected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
@@ -45,6 +44,7 @@ from meshfold_mesh.protocol.flow_totals import (
     reader_of,
     totals_of,
 )
+from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery, QueriedEvent
 from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest, PurgeResponse
 from meshfold_mesh.protocol.route_rows import RowsQuery
@@ -65,7 +65,6 @@ from meshfold_mesh.route_lookup.responses import require_response
 from meshfold_mesh.route_lookup.routes import (
     LOAD_S,
     MeshRoute,
-    current_values,
     describe_route,
     find_route,
     latest_stored,
@@ -150,7 +149,7 @@ async def _show(node: Node, text: str) -> tuple[MeshRoute, _Shown]:
     if stored is not None:
         size = _StoredSize(stored.events, stored.size_bytes)
         shown = msgspec.structs.replace(
-            shown, latest=stored.delivery == "latest", retention=stored.retention, stored=size
+            shown, latest=has_snapshots(stored.delivery), retention=stored.retention, stored=size
         )
     return route, shown
 
@@ -178,7 +177,7 @@ def _route_lines(route: MeshRoute, shown: _Shown) -> list[str]:
 async def _latest_event(
     node: Node, route: MeshRoute, device: str | None = None, key: str | None = None
 ) -> QueriedEvent | None:
-    """Return the latest event from the owners, or else from the store, or else from a node that reads the
+    """Return the latest event from the store, or else from the owners, or else from a node that reads the
     route.
     """
 
@@ -190,19 +189,26 @@ async def _latest_event(
         events = (response.event for response in responses if response.event is not None)
         return max(events, key=lambda event: (event.time, event.seq), default=None)
 
-    if event := await fetch(*route.owners):
+    async def fetch_from_memory() -> QueriedEvent | None:
+        return await fetch(*route.owners) or (await fetch(route.node) if route.node else None)
+
+    if route.storage == "live":
+        return await fetch_from_memory()
+    if route.storage is None and (event := await fetch_from_memory()):
         return event
+    # Without the voters it is unknown whether the store has an event, so "no event" would be wrong.
+    declared = await declaration_for_reading(node, Address.parse(route.address))
+    if declared is None or declared.storage == "live":
+        return None
+    # The memory of an owner can have a value that a later one, or a higher token, has replaced.
     try:
-        declared = await declaration_for_reading(node, Address.parse(route.address))
-    except MeshfoldError:
-        # Without the voters it is unknown whether the store has an event, so "no event" would be wrong.
-        if route.node and (event := await fetch(route.node)):
+        events = await latest_stored(node, declared.route(), device, key)
+    except SchemaMismatch:
+        # Only the owners can decode it.
+        if event := await fetch(*route.owners):
             return event
         raise
-    if declared is None or declared.storage == "live":
-        return await fetch(route.node) if route.node else None
-    events = await latest_stored(node, declared.route(), device, key)
-    return msgspec.convert(queried_event(events[-1]), QueriedEvent) if events else None
+    return msgspec.convert(queried_event(events[-1]), QueriedEvent) if events else await fetch(*route.owners)
 
 
 def _catalog_line(route: MeshRoute) -> str:
@@ -355,10 +361,10 @@ def purge(
 def latest(call: Invocation, route: RouteText, device: DeviceFilter = None, key: KeyFilter = None) -> None:
     """Print the latest event of a route.
 
-    The command prints a single event, even if the route has many keys. If several nodes publish, it chooses
-    by event time. For a value larger than 64 KiB, it prints only the size.
+    The command prints a single event, even if the route has many keys. It chooses among them by event
+    time. For a value larger than 64 KiB, it prints only the size.
 
-    If no owner of a durable route responds, the event comes from the store. Exits with 1 if there is no
+    The event of a durable route comes from the store, as for `Node.latest`. Exits with 1 if there is no
     event, or if the route is live and its owner may be one of the nodes that did not respond.
 
     Example: meshfold route latest edge/host/memory --json
@@ -370,7 +376,7 @@ def latest(call: Invocation, route: RouteText, device: DeviceFilter = None, key:
         event = await _latest_event(node, described, device, key)
         if described.owners or not silent:
             return event, (), True
-        return event, silent, described.storage in ("latest", "history")
+        return event, silent, described.storage not in (None, "live")
 
     event, silent, is_complete = call.run(operation)
     nothing = "no event is retained or stored" if is_complete else "the nodes that responded have no event"
@@ -401,7 +407,11 @@ async def _watched(
     bridge = node.read(route, **options)
     if options:
         await bridge.ready(LOAD_S)
-    stored = await current_values(node, route, device, key)
+    stored: dict[FullKey, Event[Any]] = {}
+    if route.has_history:
+        # The event that was stored last need not be the latest value of its key.
+        list(stream.blocking(timeout=0))
+        stored = {event.full_key: event for event in await latest_stored(node, route, device, key)}
     for event in stored.values():
         if provisional or not event.provisional:
             yield event

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 from itertools import islice
 from typing import Any, Final
 
@@ -16,18 +16,19 @@ from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.registry import Action
-from meshfold_core.model.results import is_earlier_window
 from meshfold_core.model.route import Route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.route_lookup.routes import LOAD_S, ReadArguments, current_values, find_route
+from meshfold_mesh.route_lookup.routes import LOAD_S, ReadArguments, find_route
 from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
 from meshfold_ops.console.schedule import next_step
 
 __all__ = ("RouteFeed",)
 
 KEYS_MAX: Final = 100
+#: With more keys, a page forgets the older half.
+KNOWN_KEYS_MAX: Final = 1_000_000
 #: The maximum number of chart points per update. A faster route shows the newest, and counts the rest.
 POINTS_MAX: Final = 200
 #: The number of events to retain, so that their causes are still known when the user opens them.
@@ -47,10 +48,32 @@ class _Values(Record, frozen=True):
     skipped: int
 
 
-def _newest(shown: dict[FullKey, Event[Any]], last: dict[FullKey, Event[Any]]) -> dict[FullKey, Event[Any]]:
-    """Return the latest events, the most recent last. A correction does not replace a newer window."""
-    changed = {key: event for key, event in last.items() if not is_earlier_window(event, shown.get(key))}
-    return {key: event for key, event in shown.items() if key not in changed} | changed
+class _StoredValues:
+    """The latest event of each key of a route with a history, the most recent last."""
+
+    def __init__(self) -> None:
+        self.events: dict[FullKey, Event[Any]] = {}
+        self.batches = 0
+        self.is_loaded = asyncio.Event()
+
+    async def follow(self, node: Node, route: Route[Any]) -> None:
+        try:
+            async with contextlib.aclosing(
+                node.diagnostics.inspector.follow_latest(route, LOAD_S)
+            ) as batches:
+                async for batch in batches:
+                    self._add(batch.events)
+        finally:
+            self.is_loaded.set()
+
+    def _add(self, events: Iterable[Event[Any]]) -> None:
+        for event in events:
+            self.events.pop(event.full_key, None)
+            self.events[event.full_key] = event
+        if len(self.events) > KNOWN_KEYS_MAX:
+            self.events = dict(islice(self.events.items(), len(self.events) - KNOWN_KEYS_MAX // 2, None))
+        self.batches += 1
+        self.is_loaded.set()
 
 
 class RouteFeed:
@@ -75,26 +98,29 @@ class RouteFeed:
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
         recent: deque[Event[Any]] = deque(maxlen=RECENT_MAX)
-        latest: dict[FullKey, Event[Any]] = {}
+        stored = _StoredValues()
+        shown_batches = 0
         values = _Values(0, [], [], [], 0)
         async with self._reading(route, options) as bridge, Subtasks() as subtasks:
-            stored: asyncio.Task[dict[FullKey, Event[Any]]] | None = None
+            following = subtasks.start(stored.follow(self._node, route)) if route.has_history else None
             with graph.stream(route, capacity=POINTS_MAX, overflow="drop_oldest", provisional=True) as stream:
                 while True:
                     require(Action.PAYLOAD_OPEN, route)
                     if self._options[route.address][1]:
                         await bridge.ready(LOAD_S)
-                    if stored is None:
-                        stored = subtasks.start(current_values(self._node, route))
-                        # The values of a running owner are shown without waiting for the store.
-                        await asyncio.wait([stored], timeout=LOAD_S if route.has_history else 0)
+                    if following is not None:
+                        await stored.is_loaded.wait()
+                        if following.done():
+                            following.result()
                     updates = list(stream.blocking(timeout=0))
                     events = [event for event in updates if not event.provisional]
                     recent.extend(events)
-                    shown = (stored.result() if stored.done() else {}) | latest
-                    latest = _newest(shown, graph.latest_by_key(route))
+                    latest = stored.events if route.has_history else graph.latest_by_key(route)
                     # Lists that stay the same object are not sent again.
-                    has_changed = bool(updates) or len(latest) != values.keys
+                    has_changed = (
+                        bool(updates) or len(latest) != values.keys or stored.batches != shown_batches
+                    )
+                    shown_batches = stored.batches
                     values = _Values(
                         keys=len(latest),
                         latest=rows_of(islice(reversed(latest.values()), KEYS_MAX))

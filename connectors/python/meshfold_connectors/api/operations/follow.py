@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from typing import Any, Final
 
 from meshfold_connectors.api.context import RequestContext
 from meshfold_connectors.api.event_stream import EventStreamResponse, StreamItem
 from meshfold_connectors.api.messages import FollowQuery
-from meshfold_connectors.api.operations.read import latest_events
+from meshfold_connectors.api.operations.read import follow_latest, read_live
 from meshfold_connectors.api.values import or_none
 from meshfold_core.errors import WiringError
-from meshfold_core.model.event import Event
 from meshfold_core.model.keys import is_selected
 from meshfold_core.model.route import Route
 
@@ -29,8 +28,9 @@ async def follow(context: RequestContext, query: FollowQuery) -> EventStreamResp
     """Stream the events of a route as server-sent events.
 
     The data of each message is an `EventBatch`, which can be empty. On a route with retention, messages have
-    an id, and `Last-Event-ID` resumes after it without a gap, on any API node. On other routes, a slow client
-    misses the oldest events. A message of the type `problem` has a `Problem`, and ends the stream.
+    an id, and `Last-Event-ID` resumes after it without a gap, on any API node. With `latest`, each connection
+    begins with the current values instead. On other routes, a slow client misses the oldest events. A message
+    of the type `problem` has a `Problem`, and ends the stream.
     """
     return EventStreamResponse(context, _items(context, query))
 
@@ -42,35 +42,13 @@ async def _items(context: RequestContext, query: FollowQuery) -> AsyncGenerator[
         raise WiringError(f"{reason}, so since does not apply", fix="remove it", item="since")
     device = or_none(query.device)
     key = or_none(query.key)
-    async with contextlib.aclosing((_stored if route.has_history else _live)(context, route, query)) as items:
+    if query.latest:
+        context.charge(LATEST_WORK)
+    read = (_latest if query.latest else _stored) if route.has_history else _live
+    async with contextlib.aclosing(read(context, route, query)) as items:
         async for item in items:
             context.count(events=len(item.events))
             yield item._replace(events=[event for event in item.events if is_selected(event, device, key)])
-
-
-class _Snapshot:
-    """The latest events with which a stream begins. The stream starts earlier, so it can overlap them."""
-
-    def __init__(self, events: Sequence[Event[Any]]) -> None:
-        self.events = events
-        self._seqs = {(event.full_key, event.producer, event.incarnation): event.seq for event in events}
-
-    def newer(self, events: Sequence[Event[Any]]) -> Sequence[Event[Any]]:
-        if not self._seqs:
-            return events
-        return [
-            event
-            for event in events
-            if event.seq > self._seqs.get((event.full_key, event.producer, event.incarnation), 0)
-        ]
-
-
-async def _snapshot(context: RequestContext, route: Route[Any], query: FollowQuery) -> _Snapshot:
-    if not query.latest:
-        return _Snapshot([])
-    context.charge(LATEST_WORK)
-    events = await latest_events(context, route, or_none(query.device), or_none(query.key))
-    return _Snapshot([event for event in events if _has_provisional(query) or not event.provisional])
 
 
 def _has_provisional(query: FollowQuery) -> bool:
@@ -88,21 +66,36 @@ async def _stored(
         route, since=query.since, batches=True, cursor=cursor, provisional=_has_provisional(query)
     )
     async with contextlib.aclosing(following) as batches:
-        start = await anext(batches)
-        snapshot = _Snapshot([]) if cursor else await _snapshot(context, route, query)
-        yield StreamItem(snapshot.events, 0, start.cursor)
+        yield StreamItem([], 0, (await anext(batches)).cursor)
         async for batch in batches:
             if batch.events or batch.missed:
-                yield StreamItem(snapshot.newer(batch.events), batch.missed, batch.cursor)
+                yield StreamItem(batch.events, batch.missed, batch.cursor)
+
+
+async def _latest(
+    context: RequestContext, route: Route[Any], query: FollowQuery
+) -> AsyncGenerator[StreamItem]:
+    provisional = _has_provisional(query)
+    async with follow_latest(context, route, or_none(query.device), or_none(query.key)) as batches:
+        async for events, missed in batches:
+            yield StreamItem([event for event in events if provisional or not event.provisional], missed)
 
 
 async def _live(context: RequestContext, route: Route[Any], query: FollowQuery) -> AsyncGenerator[StreamItem]:
-    context.hold(route)
-    stream = context.node.stream(route, capacity=BUFFER_EVENTS, provisional=_has_provisional(query))
+    """Follow a route without a history. The stream of a `latest` route begins with its values."""
+    node = context.node
+    provisional = _has_provisional(query)
+    if has_retained := query.latest and not route.latest:
+        await read_live(context, route)
+        capacity = BUFFER_EVENTS + len(node.graph.latest_by_key(route))
+        stream = node.graph.stream(
+            route, replay_latest=True, capacity=capacity, overflow="drop_oldest", provisional=provisional
+        )
+    else:
+        context.hold(route)
+        stream = node.stream(route, capacity=BUFFER_EVENTS, provisional=provisional)
     with contextlib.closing(stream):
-        # The stream of a `latest` route begins with the latest values itself.
-        snapshot = _Snapshot([]) if route.latest else await _snapshot(context, route, query)
-        yield StreamItem(snapshot.events)
+        yield StreamItem(list(stream.blocking(timeout=0)) if has_retained else [])
         reported = 0
         async for event in stream:
             events = [event]
@@ -111,5 +104,5 @@ async def _live(context: RequestContext, route: Route[Any], query: FollowQuery) 
                 events += more
                 size_bytes += more[0].payload_size
             dropped = stream.dropped
-            yield StreamItem(snapshot.newer(events), dropped - reported)
+            yield StreamItem(events, dropped - reported)
             reported = dropped

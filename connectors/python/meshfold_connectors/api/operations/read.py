@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Any, Final
 
 from starlette.responses import Response
@@ -18,49 +18,65 @@ from meshfold_core.errors import GrantDenied, NoQuorum, TransportClosed, Transpo
 from meshfold_core.history.gap import Gap, time_text
 from meshfold_core.history.writer import write_events
 from meshfold_core.model.event import Event
-from meshfold_core.model.keys import FullKey, is_selected
+from meshfold_core.model.keys import is_selected
 from meshfold_core.model.position import parse_position
 from meshfold_core.model.route import Route
 
-__all__ = ("TABLE_TYPES", "history", "latest", "latest_events")
+__all__ = ("TABLE_TYPES", "follow_latest", "history", "latest", "read_live")
 
 TABLE_TYPES: Final = {"csv": "text/csv", "arrow": "application/vnd.apache.arrow.file"}
 TIMEOUT_S: Final = 30.0
-#: The seconds that a gateway waits for the store, before it reads its outboxes.
+#: The seconds that a gateway waits for the store, before it uses the values that it has published.
 STORE_S: Final = 5.0
 
 
-async def latest_events(
-    context: RequestContext, route: Route[Any], device: str | None, key: str | None
-) -> list[Event[Any]]:
-    """Return the newest event of each selected key. A live route has those that its producers retain."""
-    node = context.node
-    if route.is_durable:
-        events = await _stored_latest(context, route, device, key)
-    else:
-        context.hold(route)
-        await node.read(route).ready(TIMEOUT_S)
-        events = node.graph.latest_by_key(route)
-    return [event for event in events.values() if is_selected(event, device, key)]
+async def read_live(context: RequestContext, route: Route[Any]) -> None:
+    """Wait until the node's graph has the values that the producers of a live route retain."""
+    context.hold(route)
+    await context.node.read(route).ready(TIMEOUT_S)
 
 
-async def _stored_latest(
+def follow_latest(
     context: RequestContext, route: Route[Any], device: str | None, key: str | None
-) -> dict[FullKey, Event[Any]]:
+) -> contextlib.aclosing[AsyncGenerator[tuple[list[Event[Any]], int]]]:
+    """Return the latest values of a durable route and then their changes, each with the number missed."""
+    is_own = route.address in context.services.routes.own
+    inspector = context.node.diagnostics.inspector
+    return contextlib.aclosing(
+        inspector.follow_latest(route, TIMEOUT_S, device=device, key=key, offline=is_own)
+    )
+
+
+async def _latest_events(
+    context: RequestContext, route: Route[Any], device: str | None, key: str | None
+) -> Iterable[Event[Any]]:
+    """Return the latest events of at least the selected keys."""
     node = context.node
-    offline = context.services.offline.get(route.address)
-    if offline is None:
-        return await node.latest(route, device=device, key=key, timeout=TIMEOUT_S)
-    if node.diagnostics.transport.connected:
+    is_own = route.address in context.services.routes.own
+    if not route.is_durable:
+        await read_live(context, route)
+    elif is_own and route.has_history:
+        async with follow_latest(context, route, device, key) as batches:
+            events, _ = await anext(batches)
+            return events
+    elif not (is_own and node.graph.flow.published(route)):
+        return (await node.latest(route, device=device, key=key, timeout=TIMEOUT_S)).values()
+    elif node.diagnostics.transport.connected:
         with contextlib.suppress(NoQuorum, TransportClosed, TransportTimeout):
-            return await node.latest(route, device=device, key=key, timeout=STORE_S)
-    return await offline.events(TIMEOUT_S)
+            return (await node.latest(route, device=device, key=key, timeout=STORE_S)).values()
+    return node.graph.latest_by_key(route).values()
 
 
 async def latest(context: RequestContext, query: LatestQuery) -> EventPage | Response:
     """Return the latest event of each device and key, sorted by them."""
     route = await context.route("reads")
-    events = await latest_events(context, route, or_none(query.device), or_none(query.key))
+    device = or_none(query.device)
+    key = or_none(query.key)
+    events = [
+        event
+        for event in await _latest_events(context, route, device, key)
+        if is_selected(event, device, key)
+    ]
     context.count(events=len(events))
     after = or_none(query.cursor) or ""
     events = sorted(
