@@ -4,6 +4,7 @@ and match a reference implementation.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 
 import meshfold as mf
 from meshfold.core import Event, Graph, ManualClock, Schema, Taint, WiringError, field, route, struct, value
+from meshfold_core.shapes.join_plan import JoinInput
 
 LEFT = route("join", "test", "left", schema=Schema.int())
 RIGHT = route("join", "test", "right", schema=Schema.int())
@@ -210,16 +212,63 @@ def test_state_is_forgotten_behind_the_watermark() -> None:
 
 
 @pytest.mark.covers("M58")
-def test_rows_without_a_key_are_refused_unless_a_cross_was_meant() -> None:
+@pytest.mark.parametrize(("unsafe_cross", "expected"), [(False, [(1, 3)]), (True, [(1, 2), (1, 3)])])
+def test_a_row_without_a_key_meets_those_with_one_only_in_a_cross_join(
+    unsafe_cross: bool, expected: list[tuple[int, int]]
+) -> None:
     graph = Graph()
-    installed = graph.pipe(LEFT).interval_join(RIGHT, "5ns").observe(print)
-    graph.publish(LEFT, 1, time=1)
-    assert installed.describe().failed == 1
     seen: list[Any] = []
-    graph.pipe(LEFT).interval_join(RIGHT, "5ns", unsafe_cross=True).observe(seen.append)
+    graph.pipe(LEFT).interval_join(RIGHT, "5ns", unsafe_cross=unsafe_cross).observe(seen.append)
     graph.publish(LEFT, 1, time=1)
-    graph.publish(RIGHT, 2, time=2)
-    assert seen == [(1, 2)]
+    graph.publish(RIGHT, 2, time=2, key="k")
+    graph.publish(RIGHT, 3, time=3)
+    assert seen == expected
+
+
+def planned(left: JoinInput, right: JoinInput, within: str | None = None) -> Callable[[Graph], object]:
+    return lambda graph: graph.shapes.plan_join("plan", left, right, within=within).install(SUM, OUT)
+
+
+SUM = value[0] + value[1]
+BY_KEY = (mf.key, mf.key)
+JOINS: dict[str, Callable[[Graph], object]] = {
+    "interval": lambda graph: graph.pipe(LEFT).interval_join(RIGHT, "5ns", SUM).into(OUT),
+    "left": lambda graph: graph.pipe(LEFT).interval_join(RIGHT, "5ns", SUM, missing="none").into(OUT),
+    "interval by key": lambda graph: (
+        graph.pipe(LEFT).interval_join(RIGHT, "5ns", SUM, partition_by=BY_KEY).into(OUT)
+    ),
+    "latest": lambda graph: graph.pipe(LEFT).join_latest(RIGHT, combine=SUM).into(OUT),
+    "latest by key": lambda graph: (
+        graph.pipe(LEFT).join_latest(RIGHT, combine=SUM, partition_by=BY_KEY).into(OUT)
+    ),
+    "lookup": lambda graph: graph.pipe(LEFT).lookup_join(RIGHT, SUM).into(OUT),
+    "lookup by key": lambda graph: graph.pipe(LEFT).lookup_join(RIGHT, SUM, partition_by=BY_KEY).into(OUT),
+    "planned interval": planned(JoinInput(LEFT), JoinInput(RIGHT), "5ns"),
+    "planned latest": planned(JoinInput(LEFT), JoinInput(RIGHT, bounded=True)),
+    "planned lookup": planned(JoinInput(LEFT), JoinInput(RIGHT, materialized=True)),
+    "planned mirror": planned(JoinInput(LEFT, mf.key), JoinInput(RIGHT, mf.key, bounded=True, mirrored=True)),
+}
+
+
+@pytest.mark.parametrize("join", JOINS)
+def test_streams_without_keys_are_joined(join: str) -> None:
+    graph = Graph()
+    seen: list[Event[int]] = []
+    graph.observe(OUT, seen.append)
+    JOINS[join](graph)
+    graph.publish(RIGHT, 10, time=1)
+    graph.publish(LEFT, 1, time=2)
+    graph.publish(LEFT, 2, time=3)
+    graph.finish()
+    assert [(event.value, event.key) for event in seen] == [(11, None), (12, None)]
+    assert graph.failures()[0] == 0
+
+
+def test_the_row_of_a_foreign_key_join_needs_a_key_to_be_referred_to() -> None:
+    graph = Graph()
+    installed = graph.pipe(LEFT).join_latest(RIGHT, partition_by=(value, mf.key)).install()
+    graph.publish(RIGHT, 1)
+    assert installed.describe().failed == 1
 
 
 @pytest.mark.parametrize("kind", ["join_latest", "lookup_join", "interval_join"])

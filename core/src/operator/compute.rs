@@ -190,9 +190,26 @@ impl Keys {
         by.map_or_else(|| item.key.clone(), |by| full_key(by, item, false).ok())
     }
 
+    /// Whether each expression is the key or the full key of its item. The absence of a key is then one key.
+    pub(super) fn are_own(&self) -> bool {
+        (self.0.iter()).all(|by| matches!(by, Expr::Key | Expr::FullKey))
+    }
+
     /// Set the key of an item from this input.
     pub(super) fn set(&self, port: usize, item: &mut Item) -> Result<(), Fault> {
-        (self.0.get(port)).map_or(Ok(()), |by| set_key(by, item, false))
+        let Some(by) = self.0.get(port) else {
+            return Ok(());
+        };
+        match set_key(by, item, false) {
+            Err(_) if self.are_own() => {
+                if matches!(by, Expr::Key) {
+                    item.key = None;
+                    item.origin.share(None, false);
+                }
+                Ok(())
+            }
+            result => result,
+        }
     }
 }
 

@@ -135,8 +135,10 @@ impl Operator for ForeignKey {
 
     fn keys_of(&self, port: usize, item: &Item) -> Vec<Key> {
         let own = item.key.clone().filter(|_| port == 0);
-        let keys = [own, self.by.key_of(port, item)];
-        keys.into_iter().flatten().map(Some).collect()
+        let referred = self.by.key_of(port, item);
+        let absent = (referred.is_none() && self.by.are_own()).then_some(None);
+        let keys = [own, referred].into_iter().flatten();
+        keys.map(Some).chain(absent).collect()
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

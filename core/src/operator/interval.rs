@@ -1,5 +1,5 @@
 //! `interval_join`: emits each pair of items that have the same key, if the right one is at most `before` earlier and
-//! at most `after` later than the left one in event time.
+//! at most `after` later than the left one in event time. The absence of a key is one key.
 //!
 //! An item is stored until no matching item can arrive in time any more, by the watermark of its key across both inputs.
 //! So no pair is missed.
@@ -37,7 +37,7 @@ struct Settings {
     before: i64,
     after: i64,
     clock: TimeSettings,
-    /// Whether to pair all items, without a key. It must be set explicitly.
+    /// Whether to pair all items, whatever their keys. It must be set explicitly.
     #[serde(default)]
     unsafe_cross: bool,
     /// The key as an expression, one for each side.
@@ -70,27 +70,29 @@ struct Index {
     lengths: [usize; 2],
     /// How many of them have a device, by input.
     with_device: [usize; 2],
+    /// How many of them have a key, by input.
+    with_key: [usize; 2],
     items: Usage,
 }
 
 impl Index {
     fn add(&mut self, port: usize, item: &Item) {
         self.lengths[port] += 1;
-        self.with_device[port] += usize::from(has_device(item));
+        let (device, key) = key::split(item.key.as_deref());
+        self.with_device[port] += usize::from(device.is_some());
+        self.with_key[port] += usize::from(key.is_some());
         self.items.add(party_of(&item.id), 1);
         self.ids.extend((item.edge != 0).then_some((port, item.id)));
     }
 
     fn remove(&mut self, port: usize, item: &Item) {
         self.lengths[port] -= 1;
-        self.with_device[port] -= usize::from(has_device(item));
+        let (device, key) = key::split(item.key.as_deref());
+        self.with_device[port] -= usize::from(device.is_some());
+        self.with_key[port] -= usize::from(key.is_some());
         self.items.remove(party_of(&item.id), 1);
         self.ids.remove(&(port, item.id));
     }
-}
-
-fn has_device(item: &Item) -> bool {
-    key::device(item.key.as_deref()).is_some()
 }
 
 struct Interval {
@@ -160,8 +162,6 @@ impl Interval {
         };
         if self.unsafe_cross {
             item.origin.flags |= SHARED;
-        } else if item.key.is_none() {
-            return out.fail("the item has no partition key, which a join by key needs");
         }
         if self.watermarks.begins_anew(&item, time, out) {
             // Stored items would otherwise match later items with the same time of day.
@@ -187,7 +187,7 @@ impl Interval {
             self.state.duplicates += 1;
             out.drop(DropReason::Coalesced, &item);
         } else if self.has_room(&item, arrival.own_watermark, out) {
-            self.report_missing_device(port, &item, out);
+            self.report_missing_part(port, &item, out);
             self.state.order += 1;
             let number = self.keys.touch_or(&key, || self.state.order).state;
             let place = (number, port, time, self.state.order);
@@ -211,24 +211,37 @@ impl Interval {
         self.sweep(out);
     }
 
-    /// Report the producer of an item without a device if the other input has devices, because they never match.
-    fn report_missing_device(&self, port: usize, item: &Item, out: &mut Out) {
+    /// Report the producer of an item without a device or a key if the other input has them, because they never match.
+    fn report_missing_part(&self, port: usize, item: &Item, out: &mut Out) {
         let other = 1 - port;
         let stored = self.index.lengths[other];
-        let with_device = self.index.with_device[other];
         if self.unsafe_cross || stored == 0 {
             return;
         }
-        if !has_device(item) {
-            if with_device == stored {
-                out.blame(item, ProducerFault::NoDevice);
+        let (device, key) = key::split(item.key.as_deref());
+        match (device, self.index.with_device[other]) {
+            (None, count) if count == stored => out.blame(item, ProducerFault::NoDevice),
+            (Some(_), 0) => {
+                let unpaired = key::join(None, key::key(&item.key));
+                self.blame_stored(other, &unpaired, ProducerFault::NoDevice, out);
             }
-        } else if with_device == 0
-            && let Some(entry) = self.keys.get(&key::join(None, key::key(&item.key)))
-        {
-            let all = (entry.state, other, i64::MIN, 0)..=(entry.state, other, i64::MAX, u64::MAX);
+            _ => {}
+        }
+        match (key, self.index.with_key[other]) {
+            (None, count) if count == stored => out.blame(item, ProducerFault::NoKey),
+            (Some(_), 0) => {
+                self.blame_stored(other, &key::join(device, None), ProducerFault::NoKey, out);
+            }
+            _ => {}
+        }
+    }
+
+    /// Report the producer of the first stored item of a key on an input, if there is one.
+    fn blame_stored(&self, port: usize, key: &Key, fault: ProducerFault, out: &mut Out) {
+        if let Some(entry) = self.keys.get(key) {
+            let all = (entry.state, port, i64::MIN, 0)..=(entry.state, port, i64::MAX, u64::MAX);
             if let Some((_, unpaired)) = self.kept.range(all).next() {
-                out.blame(unpaired, ProducerFault::NoDevice);
+                out.blame(unpaired, fault);
             }
         }
     }

@@ -1,4 +1,5 @@
 //! `partition`: assigns each item to one of `n` partitions by its key, and measures how even the distribution is.
+//! The items without a key share one partition.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,10 +7,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::compute::set_key;
+use super::compute::Keys;
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::mix;
-use crate::expr::Expr;
 use crate::format_level::FormatLevel;
 
 /// Number of keys with counts. Beyond that, the rarest key is replaced, so frequent keys stay.
@@ -27,7 +27,7 @@ struct Settings {
 }
 
 struct Partition {
-    by: Option<Expr>,
+    by: Keys,
     state: State,
 }
 
@@ -48,7 +48,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         sizes: vec![0; partitions],
         hot: HashMap::new(),
     };
-    let by = by.as_ref().map(Expr::compile).transpose()?;
+    let by = Keys::compile(by.as_slice())?;
     Ok(Box::new(Partition { by, state }))
 }
 
@@ -64,14 +64,10 @@ pub fn partition_of(key: &str, partitions: usize) -> usize {
 
 impl Operator for Partition {
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
-        if let Some(by) = &self.by
-            && let Err(fault) = set_key(by, &mut item, false)
-        {
+        if let Err(fault) = self.by.set(0, &mut item) {
             return out.fail(fault);
         }
-        let Some(key) = item.key.clone() else {
-            return out.fail("the item has no partition key");
-        };
+        let key = item.key.clone().unwrap_or_default();
         let at = partition_of(&key, self.state.sizes.len());
         self.state.sizes[at] += 1;
         let hot = &mut self.state.hot;

@@ -25,6 +25,8 @@ pub enum ProducerFault {
     Items,
     /// Its items have no device, so an interval join cannot pair them with those that have one.
     NoDevice,
+    /// Its items have no key, so an interval join cannot pair them with those that have one.
+    NoKey,
 }
 
 impl ProducerFault {
@@ -37,6 +39,7 @@ impl ProducerFault {
             Self::Keys => "keys",
             Self::Items => "items",
             Self::NoDevice => "no_device",
+            Self::NoKey => "no_key",
         }
     }
 }

@@ -286,8 +286,8 @@ def join(
 
     With `within`, it emits each pair of values whose times are at most that far apart. Without `within`, it
     emits the latest values of both sides whenever one changes, and a value without a key applies to all keys.
-    `by_key = false` ignores keys, which is useful for two different tags, or with `within` for values without
-    a key. `out_of_orderness`, `idle` and `missing` are the same as in `Pipeline.interval_join`.
+    `by_key = false` ignores keys, which is useful for two different tags. `out_of_orderness`, `idle` and
+    `missing` are the same as in `Pipeline.interval_join`.
 
     The expressions `left_by` and `right_by` join by other keys. Without `within`, that is a foreign-key join:
     a changed right value gives a result for each left key that refers to it.

@@ -1332,7 +1332,8 @@ class Pipeline(Generic[T, End]):
 
         Each pair is emitted once, with the later of its two timestamps, regardless of which value arrived
         last. A value is late if it is more than `within + grace` behind the watermark of its origin. Values
-        are buffered until the watermark of their key has passed them on both sides; see `window`.
+        are buffered until the watermark of their key has passed them on both sides; see `window`. The absence
+        of a key counts as one key.
 
         >>> operator = graph.pipe(celsius).interval_join(offset, "1us", max).into(mirror)
         >>> event = graph.publish(celsius, 21.0, time=5_000, key="north")
@@ -1350,7 +1351,7 @@ class Pipeline(Generic[T, End]):
             once its interval has passed, and has the time of its end. A value is then late if it is more than
             `grace` behind the watermark of its origin
         :param partition_by: a key expression for each side. The default is the device and the key
-        :param unsafe_cross: join all values that are close enough in time, without keys
+        :param unsafe_cross: join all values that are close enough in time, whatever their keys
         :param ahead_max: see `window`
         :param idle: see `process`
         :param late: two routes for values of this side and of `right` that are late or too far ahead

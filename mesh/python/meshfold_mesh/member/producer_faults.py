@@ -34,6 +34,10 @@ _FAULTS: Final = {
         "sends events without a device, which an interval join cannot pair with events that have one",
         "set their device, or pass partition_by=(mf.key, mf.key) to join by the key alone",
     ),
+    "no_key": (
+        "sends events without a key, which an interval join cannot pair with events that have one",
+        "set their key, or pass unsafe_cross=True to pair all events that are close in time",
+    ),
 }
 
 
