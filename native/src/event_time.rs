@@ -192,6 +192,16 @@ pub(crate) fn set_storage_time(
     act(py, graph, |engine| engine.set_storage_time(time_ns))
 }
 
+/// Like `set_storage_time`, for events that come without their progress reports.
+#[pyfunction]
+pub(crate) fn set_replay_time(
+    py: Python<'_>,
+    graph: &GraphBase,
+    time_ns: Option<i64>,
+) -> PyResult<()> {
+    act(py, graph, |engine| engine.set_replay_time(time_ns))
+}
+
 /// Install the operator that collects the progress of a route's origins for its reports, and return its number.
 ///
 /// * `stages`: a hash of what the names of the origins depend on. With another one, it does not get the saved state

@@ -323,6 +323,12 @@ impl Engine {
         }
     }
 
+    /// Like `set_storage_time`, for events that come without their progress reports, as those of a history do.
+    pub fn set_replay_time(&mut self, time: Option<i64>) {
+        self.set_storage_time(time);
+        self.out.gets_reports = false;
+    }
+
     /// Return whether the graph has published events with times of their own on a route since the last call.
     pub fn take_given_times(&mut self, route: usize) -> bool {
         std::mem::take(&mut self.routes[route].has_given_times)

@@ -18,7 +18,7 @@ from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.operators.actor_waiting import GraphWorkers
-from meshfold_native import declare, push_events
+from meshfold_native import declare, push_events, set_replay_time
 
 __all__ = ("run_backtest",)
 
@@ -70,6 +70,8 @@ def _feed(graph: Graph, clock: LogClock, arrivals: Events) -> None:
             clock.wall_ns = due_ns
             due_ns = _advance(graph, workers)
         clock.wall_ns = max(clock.wall_ns, published_ns)
+        # As in a consumer, stages then use event time on the routes with a history.
+        set_replay_time(graph, clock.wall_ns if route.has_history else None)
         if push_events(graph, route, list(events)):
             raise WiringError(f"{route.text} does not allow the taints of its events", item=route.text)
         due_ns = _advance(graph, workers)

@@ -140,7 +140,8 @@ class History(Generic[T]):
 
         The graph's clock follows the publish time of each event, so timers fire without real waiting. All
         windows close at the end. The clock advances only when all actors are idle, so their execution mode
-        does not change the results.
+        does not change the results. On routes with `retention`, stages such as `debounce` and `lookup_join`
+        use event time, as they do in a consumer.
 
         :param build: a function that installs operators in an empty graph, as for `Node.pipeline`
         :param others: additional inputs, which are merged in publish order
