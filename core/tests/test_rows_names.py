@@ -24,6 +24,7 @@ from meshfold.core import (
     logical_routes,
     route,
 )
+from meshfold_core.shapes.join_plan import JoinInput
 
 WAIT_S = 60.0
 celsius = Schema.float("Celsius")
@@ -253,6 +254,19 @@ def test_a_part_knows_its_routes_and_ends_as_one() -> None:
     graph.publish(count, 5)
     assert graph.latest(double).value == 6  # type: ignore[union-attr]
     assert [row.kind for row in graph.flow.edges()] == ["observer"]
+
+
+def test_a_part_has_the_outputs_of_its_mailbox_and_frees_the_name_of_its_join() -> None:
+    graph = Graph()
+    for _ in range(2):
+        with graph.part("jobs") as part:
+            graph.mailbox("jobs", schema=count.schema, dead_letter_route=square).connect(count)
+            graph.shapes.plan_join("join", JoinInput(count), JoinInput(square), within="1s").install(
+                max, double
+            )
+        assert {count, square} <= set(part.output_routes)
+        part.close()
+        assert graph.flow.edges() == []
 
 
 @pytest.mark.covers("M17")

@@ -27,6 +27,7 @@ from meshfold_core.concurrency.closing import Closing
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.kernel.edge import close_with_owner
 from meshfold_core.model.failure_policy import Policy
 
 if TYPE_CHECKING:
@@ -449,6 +450,7 @@ class Network(Closing):
                 except Exception:
                     self._committed.forget_routes(fixed)
                     raise
+                close_with_owner(self._graph, self.close)
 
     def publish(self, port: str, value: Any) -> None:
         """Publish a value to an input.

@@ -355,7 +355,7 @@ class Mailbox(Edge, Generic[T]):
         self._base = attach_mailbox(
             graph, self.ingress, name, config.policy(), self.dead_letter_route, self.ready, self._spill
         )
-        super().__init__(graph, self._base.edge)
+        super().__init__(graph, self._base.edge, sink=dead_letter_route)
         #: False after the mailbox was closed
         self.open = True
         #: the connected routes, by the name of their member
@@ -454,7 +454,7 @@ class MailboxSink(Edge):
     def __init__(
         self, graph: GraphBase, base: MailboxBase, sinks: dict[str, Route[Any]], member: str
     ) -> None:
-        super().__init__(graph, base.edge)
+        super().__init__(graph, base.edge, sink=sinks[member])
         self._base = base
         self._sinks = sinks
         self._member = member

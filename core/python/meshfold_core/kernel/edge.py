@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from meshfold_core.model.route import Route
     from meshfold_native import GraphBase
 
-__all__ = ("Edge", "EdgeNote", "Subscription", "building", "counters_of", "sum_counters")
+__all__ = ("Edge", "EdgeNote", "Subscription", "building", "close_with_owner", "counters_of", "sum_counters")
 
 
 class EdgeNote:
@@ -31,9 +31,18 @@ class Owner(Protocol):
     def take(self, graph: GraphBase, edge: Edge) -> None:
         """Add an edge that was just made."""
 
+    def defer(self, graph: GraphBase, close: Callable[[], object]) -> None:
+        """Add the cleanup of something that was just started, and is more than its edges."""
+
 
 #: The object that collects the edges made in this thread or task, if any.
 building: ContextVar[Owner | None] = ContextVar("meshfold part", default=None)
+
+
+def close_with_owner(graph: GraphBase, close: Callable[[], object]) -> None:
+    """Have the object that is being built, if there is one, call an idempotent function when it closes."""
+    if (owner := building.get()) is not None:
+        owner.defer(graph, close)
 
 
 class Edge(Closing):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import Token
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from meshfold_core.model.route import Route
     from meshfold_native import GraphBase
 
-__all__ = ("Part",)
+__all__ = ("Part", "edges_of")
 
 
 class Part:
@@ -24,7 +25,8 @@ class Part:
     Created by `Graph.part`. A part inside another one has a name such as `outer/inner`.
 
     At the end of the `with` block, everything in the part keeps running. `close` detaches it in reverse
-    order, including inner parts. If the block raises, everything that was installed in it is closed.
+    order, including inner parts, and stops the networks of actors that were started in the block. If the
+    block raises, everything that was installed in it is closed.
     """
 
     def __init__(self, graph: GraphBase, name: str) -> None:
@@ -36,6 +38,7 @@ class Part:
         self.name = name
         self.parts: list[Part] = []
         self._edges: list[Edge] = []
+        self._cleanups: list[Callable[[], object]] = []
         self._token: Token[Owner | None] | None = None
 
     def __enter__(self) -> Self:
@@ -87,13 +90,26 @@ class Part:
         """Add an edge that was installed in the block. Edges of other graphs are ignored."""
         if graph is self._graph:
             self._edges.append(edge)
+            self._cleanups.append(edge.close)
+
+    def defer(self, graph: GraphBase, close: Callable[[], object]) -> None:
+        """Add the cleanup of something that was started in the block. Those of other graphs are ignored."""
+        if graph is self._graph:
+            self._cleanups.append(close)
 
     def close(self) -> None:
         """Detach everything that was installed in the part, including inner parts. Idempotent."""
         for part in reversed(self.parts):
             part.close()
-        while self._edges:
-            self._edges.pop().close()
+        while self._cleanups:
+            self._cleanups.pop()()
+        self._edges.clear()
 
     def __repr__(self) -> str:
         return f"<Part {self.name} of {len(self._edges)} edges>"
+
+
+def edges_of(part: Part) -> list[Edge]:
+    """Return the edges and operators of a part and its inner parts."""
+    own = part._edges  # pyright: ignore[reportPrivateUsage] # they are not part of a part's interface
+    return [*own, *(edge for inner in part.parts for edge in edges_of(inner))]

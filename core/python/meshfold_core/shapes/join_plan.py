@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_core.durations import EventDuration
 from meshfold_core.errors import WiringError
+from meshfold_core.kernel.edge import close_with_owner
 from meshfold_core.links.link import Link
 from meshfold_core.model.route import Route, route
 from meshfold_core.operators.expressions import Expr
@@ -212,6 +213,7 @@ class JoinPlan:
         except WiringError:
             self.close()
             raise
+        close_with_owner(self._graph, self.close)
         return list(self._operators)
 
     def _add(self, pipe: Pipeline[Any], sink: Route[Any], name: str) -> None:
