@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import shutil
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -20,6 +22,7 @@ from meshfold.core.errors import ConfigError, GrantDenied, NoQuorum
 from meshfold.security import Grant
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import attenuate_from
+from meshfold_mesh.member.enrolment.restart_state import RestartState
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.introspection.grant_filter import GrantFilter
@@ -250,11 +253,16 @@ async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(me
 
 async def test_the_same_node_twice_is_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
-        with pytest.raises(
-            ConfigError, match="in use by another process that is this node; .* count as a clone"
-        ):
+        with pytest.raises(ConfigError, match="already open in this process; close it first"):
             async with mesh.node("hub"):
                 pass
+
+
+def test_a_node_that_another_process_runs_is_refused(tmp_path: Path) -> None:
+    with (tmp_path / "running").open("ab") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        with pytest.raises(ConfigError, match="another process that is this node; .* count as a clone"):
+            RestartState(tmp_path).acquire()
 
 
 async def test_a_plain_restart_is_never_fenced(mesh: LocalMesh) -> None:

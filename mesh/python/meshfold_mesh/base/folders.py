@@ -10,7 +10,8 @@ import stat
 import tempfile
 from collections.abc import Generator, Mapping
 from pathlib import Path
-from typing import IO, Final, Self
+from typing import IO, ClassVar, Final, Self
+from weakref import WeakSet
 
 from meshfold_core.errors import ConfigError
 from meshfold_core.formats import VERSION_FILE, Format
@@ -174,6 +175,9 @@ def _name_of(uid: int) -> str:
 class FolderLock:
     """A lock on a folder. The system releases it when the process ends."""
 
+    #: those that this process has acquired, because the system does not say who holds a lock
+    _acquired: ClassVar[WeakSet[FolderLock]] = WeakSet()
+
     def __init__(
         self,
         folder: Path,
@@ -222,8 +226,15 @@ class FolderLock:
                 in_use=True,
             ) from None
         self._file = file
+        self._acquired.add(self)
         register_after_fork(self)
         return self
+
+    def is_held_by_this_process(self) -> bool:
+        """Return whether this process holds the lock, through any object."""
+        path = (self._folder / self._name).resolve()
+        held = (lock for lock in list(self._acquired) if lock._file is not None and not lock._file.closed)
+        return any((lock._folder / lock._name).resolve() == path for lock in held)
 
     def release(self) -> None:
         """Release the lock. Idempotent."""

@@ -54,9 +54,19 @@ class RestartState:
     def acquire(self) -> None:
         """Become the one process that runs as this node. Idempotent.
 
-        :raises ConfigError: if another process does, or the folder cannot be used
+        :raises ConfigError: if the node is open in this or another process, or the folder cannot be used
         """
-        self.lock.acquire()
+        try:
+            self.lock.acquire()
+        except ConfigError as error:
+            if not (error.fields.get("in_use") and self.lock.is_held_by_this_process()):
+                raise
+            raise ConfigError(
+                f"the node with the state directory {self.folder} is already open in this process",
+                fix="close it first, by leaving its `with` block or closing the exit stack that has entered"
+                " it; in a notebook that no longer has that stack, restart the kernel",
+                **error.fields,
+            ) from None
 
     def begin(
         self, keys: NodeKeys, cluster: bytes, incarnation: bytes, at_hlc: int
