@@ -47,6 +47,7 @@ DOUBTFUL = ("skip", "skipif", "xfail")
 #: CI does not run the tests of these folders.
 HEAVY = ("library/tests_heavy/", "library/media/")
 MEDIA = ROOT / "library/media/src/meshfold_media/reflow.py"
+STATES = ("works", "works in one process", "partly", "elsewhere", "not yet")
 TESTS_SHOWN_MAX = 3
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 HEAD = """# Parity, row by row
@@ -54,6 +55,7 @@ HEAD = """# Parity, row by row
 This table lists the features of the systems that Meshfold follows, their names in Meshfold, and the tests
 that prove them. A row can only say `works` if it has a test that always has to pass, and CI checks that the
 test passed, unless the row names another target. A row that says `not yet` is missing from Meshfold.
+A row that says `works in one process` does not hold between nodes, and names the alternative if there is one.
 
 Rows that begin with M are features of manyfold, and rows with R those of reflow.
 
@@ -81,6 +83,7 @@ class Row:
     api: str = ""
     lacks: str = ""
     elsewhere: str = ""
+    one_process: str = ""
     tests: list[Test] = field(default_factory=list[Test])
 
     @property
@@ -92,8 +95,11 @@ class Row:
     def state(self) -> str:
         """The state of the row in the table."""
         sure = [test for test in self.tests if test.sure]
+        if sure and self.lacks:
+            limit = f". It works in one process: {self.one_process}" if self.one_process else ""
+            return f"partly: {self.lacks}{limit}"
         if sure:
-            return f"partly: {self.lacks}" if self.lacks else "works"
+            return f"works in one process: {self.one_process}" if self.one_process else "works"
         return f"elsewhere: {self.elsewhere}" if self.elsewhere else "not yet"
 
 
@@ -161,7 +167,7 @@ def table(source: dict[str, Any], marked: list[Test]) -> dict[str, Row]:
 def text(source: dict[str, Any], rows: dict[str, Row]) -> str:
     """Return the document."""
     states = [row.state.partition(":")[0] for row in rows.values()]
-    counts = ", ".join(f"{states.count(kind)} {kind}" for kind in ("works", "partly", "elsewhere", "not yet"))
+    counts = ", ".join(f"{states.count(kind)} {kind}" for kind in STATES)
     out = [HEAD, f"{len(rows)} rows: {counts}.\n"]
     sections = source["sections"]
     for key in sorted(rows, key=place):

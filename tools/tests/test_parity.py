@@ -17,7 +17,7 @@ SOURCE = {
         "M2": {"title": "Two", "api": "`b`", "lacks": "half of it"},
         "M3": {"title": "Three", "api": "`c`", "elsewhere": "another project"},
         "M4": {"title": "Four", "api": "`d`"},
-        "R2": {"title": "Five", "api": "`e`"},
+        "R2": {"title": "Five", "api": "`e`", "one_process": "use `f`"},
     },
 }
 CODE = """
@@ -49,10 +49,12 @@ def test_states_come_from_tests(rows: dict[str, parity.Row]) -> None:
         "M2": "partly: half of it",
         "M3": "elsewhere: another project",
         "M4": "not yet",
-        "R2": "works",
+        "R2": "works in one process: use `f`",
     }
     assert [test.name for test in rows["M1"].tests] == ["test_holds", "test_again"]
-    assert "5 rows: 2 works, 1 partly, 1 elsewhere, 1 not yet." in parity.text(SOURCE, rows)
+    assert "5 rows: 1 works, 1 works in one process, 1 partly, 1 elsewhere, 1 not yet." in parity.text(
+        SOURCE, rows
+    )
 
 
 def test_a_test_of_an_unknown_row_is_an_error() -> None:
