@@ -7,10 +7,25 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from meshfold_core.durations import Duration
+from meshfold_core.errors import WiringError
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import State
 
-__all__ = ("Consumer", "TaskStatus")
+__all__ = ("Consumer", "TaskStatus", "name_in_use")
+
+
+def name_in_use(name: str, kind: str) -> WiringError:
+    """Return the error for a second consumer with a name."""
+    several = '; for one function on several routes, name="NAME/{route}" names each after its route'
+    fix = (
+        "to replace it, as when a notebook cell runs again, first await close() of what its declaration has"
+        " returned, or close the node and open it again; to run both, pass another name="
+    )
+    return WiringError(
+        f"this node already has a consumer named {name}",
+        fix=fix + (several if kind == "handler" else ""),
+        item=name,
+    )
 
 
 @dataclass(frozen=True, slots=True)

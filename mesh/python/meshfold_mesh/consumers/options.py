@@ -13,7 +13,7 @@ from meshfold_core.model.position import ParsedPosition, Position, consumer_star
 from meshfold_mesh.log.options import ReadOptions
 from meshfold_mesh.member.consumer_names import is_valid_name
 
-__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "name_in_use")
+__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions")
 
 #: The limit for a checkpoint at the broker: its default and its range.
 #: A checkpoint must fit the 64 MiB of a batch.
@@ -21,13 +21,6 @@ STATE_BYTES: Final = 16 * 1024 * 1024
 STATE_BYTES_MIN: Final = 1024 * 1024
 STATE_BYTES_MAX: Final = 60 * 1024 * 1024
 PARTITIONS_MAX: Final = 64
-
-
-def name_in_use(name: str, kind: str) -> WiringError:
-    """Return the error for a second consumer with a name."""
-    several = '; for one function on several routes, name="NAME/{route}" names each after its route'
-    fix = "pass another name=" + (several if kind == "handler" else "")
-    return WiringError(f"this node already has a consumer named {name}", fix=fix, item=name)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,10 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import NotLeader, WiringError
 from meshfold_mesh.consumers.admin import ConsumerAdmin
+from meshfold_mesh.consumers.consumer import name_in_use
 from meshfold_mesh.consumers.failover.failover_consumer import FailoverConsumer
 from meshfold_mesh.consumers.local_consumer import LocalConsumer
-from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
+from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.recent_losses import recent_losses
 from meshfold_mesh.consumers.runner import TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer

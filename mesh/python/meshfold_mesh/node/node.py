@@ -43,6 +43,7 @@ from meshfold_core.model.keys import FullKey
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.position import Position, parse_position
 from meshfold_core.model.route import Route, check_route
+from meshfold_core.operators.ends import ConsumerArguments
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.consumers.consumer import Consumer
@@ -541,7 +542,8 @@ class Node:
             result have the same `result_id`. By default, it gets only the final one
         :raises WiringError: if an option is invalid; if `since`, `failover` or `partitions` is passed for a
             route without `retention`; if the function is a generator or does not take exactly one argument;
-            or if this node already has a consumer with this name
+            or if this node already has a consumer with this name. On a route without `retention`, a name must
+            be unique only in an interactive session, such as a notebook
         :raises GrantDenied: if this node has no grant with META_READ on the route. Without PAYLOAD_OPEN, the
             handler waits for that permission. With failover, PAYLOAD_OPEN is required, and so is a role that
             `runs` the name
@@ -704,6 +706,12 @@ class Node:
         routes. Live events are delivered at most once. If the node has replicas, only one of them at a time
         runs the consumer, unless it is partitioned.
 
+        If all inputs are live, the pipeline runs in memory, as with `pipe`. The function is then called once
+        more, with the node's graph. Nothing is saved, a failure is counted and not retried, and of the
+        options only `outputs` applies. Actors start in a thread, and receive events once `ready` completes. A
+        pipeline that has a `latest` input, an actor that no input leads to, or a connection to an actor on
+        another node always has a checkpoint.
+
         :param name: the consumer name: up to about 40 characters from `a-z 0-9 . _ / -`. A consumer with a
             new name starts without an offset or state
         :param retry: the retry policy for functions, windows, timers and actors that have none of their own.
@@ -739,8 +747,9 @@ class Node:
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name
         :raises WiringError: if an option is invalid; if the name is already in use on this node; if the
-            function installs neither a durable input nor an actor, or installs a queue outside of a network;
-            or if the node's state directory is temporary and `failover` is not set
+            function installs neither an input nor an actor. With a checkpoint: if it installs a queue outside
+            of a network, or if the node's state directory is temporary and `failover` is not set. In memory:
+            if an option does not apply, or another such pipeline writes the same intermediate route
         :raises ConfigError: if `lease` is out of range
         """
         from meshfold_mesh.consumers.options import ConsumerOptions
@@ -760,7 +769,22 @@ class Node:
 
         def declare(build: Build) -> Consumer:
             wiring = OperatorWiring.of(name, build, outputs, reset_state=reset_state)
-            return self._consumers.pipeline(options, pipeline_tasks(options, wiring, by))
+            if not wiring.is_in_memory:
+                return self._consumers.pipeline(options, pipeline_tasks(options, wiring, by))
+            given: ConsumerArguments = {
+                "retry": retry,
+                "since": since,
+                "failover": failover,
+                "partitions": partitions,
+                "by": by,
+                "state_bytes": state_bytes,
+                "reset_state": reset_state,
+            }
+            if lease != LEASE_S:
+                given["lease"] = lease
+            if by_version != 1:
+                given["by_version"] = by_version
+            return self._consumers.pipeline_in_memory(name, wiring, given)
 
         return declare
 

@@ -16,11 +16,14 @@ from meshfold_core.graph import Graph
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.route import Route
+from meshfold_core.operators.ends import ConsumerArguments
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.node_routes import NodeRoutes
+from meshfold_mesh.node.processing.declared_names import DeclaredNames
+from meshfold_mesh.node.processing.live_pipeline import LiveDefinition, reject_consumer_options
 from meshfold_mesh.node.processing.node_pipeline import NodePipeline
 from meshfold_mesh.node.processing.pipeline_ends import NodePipelineEnds
 from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner
@@ -32,6 +35,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.connectors.registry import ConnectorRegistry
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
+    from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
     from meshfold_mesh.consumers.queues.settings import QueueSettings
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
     from meshfold_mesh.delivery.handler_spec import HandlerSpec
@@ -50,6 +54,7 @@ class NodeConsumers:
         #: guards the parts that are created on first use, which can happen in any thread
         self._lock = threading.Lock()
         self._pipes: PipelineRunner | None = None
+        self._names = DeclaredNames()
 
     def handler(self, r: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None) -> Bridge | Consumer:
         """Declare a handler. See `Node.on`.
@@ -63,7 +68,13 @@ class NodeConsumers:
                 return session.run_handler(r, spec, options)
             return replica.handlers.add(session, r, spec, options)
 
-        return self._lifecycle.declare(f"the handler {spec.name}", start)
+        name = f"{spec.name} of {r.text}" if options is None else options.name
+        return self._lifecycle.declare(
+            f"the handler {spec.name}",
+            lambda session: self._names.claim(
+                name, "handler", partial(start, session), is_unique=options is not None
+            ),
+        )
 
     def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
         """See `Node.pipe`."""
@@ -79,6 +90,18 @@ class NodeConsumers:
             f"the consumer {options.name}",
             lambda pipes: pipes.start_consumer(options, tasks),
             lambda _: options.partitions is None,
+        )
+
+    def pipeline_in_memory(self, name: str, wiring: OperatorWiring, options: ConsumerArguments) -> Consumer:
+        """Declare a function that only live inputs drive. See `Node.pipeline`."""
+        live = LiveDefinition(
+            name, wiring.live_inputs, wiring.outputs, wiring.build, wiring.actors, wiring.private_routes
+        )
+        reject_consumer_options(live, options)
+        return self._declare_once(
+            f"the consumer {name}",
+            lambda pipes: pipes.start_live(live),
+            lambda pipes: pipes.must_run_once(live),
         )
 
     def queue(self, options: ConsumerOptions, settings: QueueSettings, *, host: bool) -> WorkQueue[Any]:
@@ -156,7 +179,11 @@ class NodeConsumers:
         start: Callable[[PipelineRunner], Consumer],
         is_once: Callable[[PipelineRunner], bool],
     ) -> Consumer:
-        """Declare a pipeline. If `is_once` returns true, only one replica at a time runs it."""
+        """Declare a pipeline. If `is_once` returns true, only one replica at a time runs it.
+
+        :param what: `the consumer NAME`, or the label of a pipeline of `Node.pipe` that runs in memory
+        """
+        name = what.removeprefix("the consumer ")
 
         def declare(session: Session) -> Consumer:
             pipes = self.pipes(session)
@@ -165,7 +192,13 @@ class NodeConsumers:
                 return replica.handlers.add_pipeline(session, what, start)
             return start(pipes)
 
-        return self._lifecycle.declare(what, declare, consumer=what.removeprefix("the consumer "))
+        return self._lifecycle.declare(
+            what,
+            lambda session: self._names.claim(
+                name, "pipeline", partial(declare, session), is_unique=name != what
+            ),
+            consumer=name,
+        )
 
     def _connectors(self, session: Session) -> ConnectorRegistry:
         from meshfold_mesh.connectors.registry import ConnectorRegistry

@@ -28,8 +28,8 @@ from meshfold_mesh.base.files import write_private
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.shutdown import Shutdown
 from meshfold_mesh.base.supervised import State, Supervised
-from meshfold_mesh.consumers.consumer import Consumer, TaskStatus
-from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
+from meshfold_mesh.consumers.consumer import Consumer, TaskStatus, name_in_use
+from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.log.writing.attribution import HandlerOutputs

@@ -54,8 +54,8 @@ def pipeline_tasks(
 def _keys(options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy) -> Mapping[Route[Any], Key]:
     if not wiring.inputs:
         raise WiringError(
-            f"{options.name} reads no durable route that could be partitioned",
-            fix="pass failover=True instead",
+            f"{options.name} reads no route with a history, so it cannot be partitioned",
+            fix='declare its input with retention="7d"',
             item="partitions",
         )
     if isinstance(by, Mapping):

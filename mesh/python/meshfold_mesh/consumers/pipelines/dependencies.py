@@ -46,6 +46,10 @@ class Dependencies:
         """Return whether events can get to a route only from outside, or from an observer."""
         return not (route in self.writers or route in self.sources or route in self._ports)
 
+    def has_source_actor(self) -> bool:
+        """Return whether there is an actor that no event from outside can reach, such as a timer."""
+        return any(not any(map(self.has_unknown_writer, self.before([name]).routes)) for name in self.actors)
+
     def upstream(self, routes: Iterable[Route[Any]], *, until: Collection[str] = ()) -> Upstream:
         """Follow routes back to the inputs.
 

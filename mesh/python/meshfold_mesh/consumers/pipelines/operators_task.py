@@ -26,6 +26,7 @@ from meshfold_mesh.consumers.packed import convert_event, described, split_descr
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keyless import Keyless, is_table, keyless_policy
 from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import is_clocked, is_stateful, uses_clock
 from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
 from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
@@ -98,7 +99,6 @@ class OperatorWiring:
     retry: Retry = DEFAULT_RETRY
     #: the ports of its networks that are connected to other nodes
     remote_ports: tuple[RemotePort, ...] = ()
-    has_actors: bool = False
     has_stateful_stages: bool = False
     #: by input, which partitions get its events without a key
     keyless: Mapping[Route[Any], Keyless] = field(default_factory=dict[Route[Any], Keyless])
@@ -106,6 +106,17 @@ class OperatorWiring:
     table_inputs: frozenset[Route[Any]] = frozenset()
     #: the routes whose rows a foreign-key join refers to
     referred_inputs: tuple[Route[Any], ...] = ()
+    #: whether only live inputs drive it, so that it needs no checkpoint
+    is_in_memory: bool = False
+    #: the names of the operators of its actors
+    actors: frozenset[str] = frozenset()
+    #: the routes that it writes, other than its outputs
+    private_routes: frozenset[Route[Any]] = frozenset()
+
+    @property
+    def has_actors(self) -> bool:
+        """Whether it contains a network of actors."""
+        return bool(self.actors)
 
     @property
     def reported_outputs(self) -> tuple[Route[Any], ...]:
@@ -131,7 +142,8 @@ class OperatorWiring:
         """Call the function on an empty graph, to see what it installs. No actor starts.
 
         :param inputs: None is all routes of the mesh that it reads
-        :raises WiringError: if it reads no durable route, or installs something whose state cannot be saved
+        :raises WiringError: if it has neither an input nor an actor, or needs a checkpoint and installs
+            something whose state cannot be saved
         """
         if is_async(build):
             raise WiringError(f"the function of {name} is async", fix="use a plain function", item=name)
@@ -139,7 +151,6 @@ class OperatorWiring:
             set_hooks(graph, hooks := ConsumerHooks(DEFAULT_RETRY))
             with graph.part("pipeline") as part:
                 build(graph)
-            _reject_queues(name, graph, hooks)
             actors = TaskActors(graph, hooks, {})
             remote = tuple(dict.fromkeys(hooks.remote_ports))
             debug = {r for r in known_routes(graph) if r.addr.plane == "debug"}
@@ -152,13 +163,11 @@ class OperatorWiring:
             read = tuple(dict.fromkeys((*arriving, *(public if inputs is None else inputs))))
             live = tuple(r for r in read if not r.has_history)
             inputs = tuple(r for r in read if r.has_history)
-            if live and not inputs and not actors.has_sources:
-                raise WiringError(
-                    f"{live[0].text} has no history, so {name} would have no offset",
-                    fix='declare the route with retention="7d"',
-                    item=live[0].text,
-                )
-            if not inputs and not actors.has_sources:
+            is_live = bool(read) and not remote and not any(r.is_durable for r in read)
+            is_in_memory = is_live and not Dependencies(graph).has_source_actor()
+            if not is_in_memory:
+                _reject_queues(name, graph, hooks)
+            if not read and not actors.names:
                 raise WiringError(
                     f"{name} reads no route",
                     fix="install operators in the graph that is passed to the function",
@@ -183,11 +192,13 @@ class OperatorWiring:
                 changes_keys,
                 live,
                 remote_ports=remote,
-                has_actors=actors.has_sources,
                 has_stateful_stages=is_stateful(graph),
                 keyless={r: keyless_policy(r, graph.operators()) for r in inputs},
                 table_inputs=frozenset(r for r in inputs if is_table(r, graph.operators())),
                 referred_inputs=tuple(r for operator in graph.operators() for r in _referred(operator)),
+                is_in_memory=is_in_memory,
+                actors=actors.names,
+                private_routes=frozenset(part.output_routes).union(actors.routes).difference(written),
             )
 
 

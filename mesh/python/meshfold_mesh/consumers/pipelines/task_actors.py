@@ -105,9 +105,9 @@ class TaskActors:
         return not all(actor.is_native for actor in self._actors.values())
 
     @property
-    def has_sources(self) -> bool:
-        """Whether a network may emit without inputs from outside."""
-        return bool(self._actors)
+    def names(self) -> frozenset[str]:
+        """The names of their operators."""
+        return frozenset(f"{actor.network}/{actor.name}" for actor in self._actors.values())
 
     # What the steps need to know of the policies
 

@@ -14,6 +14,7 @@ from meshfold_core.model.position import ParsedPosition
 from meshfold_core.operators.ends import ConsumerArguments, FinishedPipeline
 from meshfold_core.operators.operator import Operator
 from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.node.processing.live_pipeline import LiveDefinition, reject_consumer_options
 from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner, is_private
 
 __all__ = ("NodePipelineEnds",)
@@ -38,23 +39,20 @@ class NodePipelineEnds(NamedTuple):
         """
         if any(route.has_history for route in pipeline.inputs):
             return self._consume(pipeline, options)
-        if given := [name for name, value in options.items() if value not in (None, False)]:
-            raise WiringError(
-                f"{pipeline.inputs[0].text} has no history, so {given[0]}= does not apply",
-                fix='declare the route with retention="7d"',
-                item=given[0],
-            )
-        operator = pipeline.install(self.graph)
-        if not self.is_replica:
+        live = _live_definition(pipeline)
+        reject_consumer_options(live, options)
+        part = live.install(self.graph)
+        if self.is_replica:
+            part.close()
+        try:
             return self.declare_once(
-                pipeline.label, lambda pipes: pipes.start_live(pipeline, operator), lambda _: False
+                pipeline.label,
+                lambda pipes: pipes.start_live(live, None if self.is_replica else part),
+                lambda pipes: pipes.must_run_once(live),
             )
-        operator.close()
-        return self.declare_once(
-            pipeline.label,
-            lambda pipes: pipes.start_live(pipeline),
-            lambda pipes: pipes.must_run_once(pipeline),
-        )
+        except BaseException:
+            part.close()
+            raise
 
     def _consume(self, pipeline: FinishedPipeline, arguments: ConsumerArguments) -> Consumer:
         from meshfold_mesh.consumers.options import ConsumerOptions
@@ -89,8 +87,9 @@ class NodePipelineEnds(NamedTuple):
         """Run a pipeline that ends with `observe` or `stream`. It raises the errors of `Node.pipe`."""
         stored = [route for route in pipeline.inputs if route.has_history]
         if not stored:
-            operator = pipeline.install(self.graph)
-            self.declare(pipeline.label, lambda pipes: pipes.start_live(pipeline, operator))
+            with self.graph.part("pipeline") as part:
+                operator = pipeline.install(self.graph)
+            self.declare(pipeline.label, lambda pipes: pipes.start_live(_live_definition(pipeline), part))
             return operator
         if start is None:
             raise WiringError(
@@ -124,3 +123,7 @@ class NodePipelineEnds(NamedTuple):
             graph.close()
             raise
         return operator
+
+
+def _live_definition(pipeline: FinishedPipeline) -> LiveDefinition:
+    return LiveDefinition(pipeline.label, pipeline.inputs, pipeline.outputs, pipeline.install)

@@ -4,7 +4,7 @@
 |---|---|
 | a durable input and outputs | as a consumer (`consumers/pipelines`) |
 | a durable input and a stream | in a separate graph, from the position `since` |
-| only live inputs | in the node's graph |
+| only live inputs | in memory, in the node's graph |
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import WiringError, WouldBlock
 from meshfold_core.graph import Graph
+from meshfold_core.kernel.part import Part
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_core.operators.ends import FinishedPipeline
-from meshfold_core.operators.operator import Operator
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge, OutgoingBridge
 from meshfold_mesh.log.lazy_log import LazyLog
@@ -29,7 +29,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.failure_log import FailureLog
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
-from meshfold_mesh.node.processing.live_pipeline import LivePipeline
+from meshfold_mesh.node.processing.live_pipeline import LiveDefinition, LivePipeline
 from meshfold_native import push_events
 
 if TYPE_CHECKING:
@@ -91,8 +91,10 @@ class PipelineRunner:
         self._consumer_runtime = consumer_runtime
         #: the addresses of the outputs that pipelines publish in the node's graph
         self._written: set[str] = set()
+        #: the pipeline that has each private route of the node's graph
+        self._private_routes = WeakValueDictionary[Route[Any], LivePipeline]()
 
-    def must_run_once(self, pipeline: FinishedPipeline) -> bool:
+    def must_run_once(self, pipeline: LiveDefinition) -> bool:
         """Return whether each replica would publish the same results of a pipeline with live inputs.
 
         :raises GrantDenied: if so, and this node may not read an input
@@ -138,27 +140,47 @@ class PipelineRunner:
         )
         return consumer
 
-    def start_live(self, pipeline: FinishedPipeline, operator: Operator | None = None) -> Consumer:
+    def start_live(self, pipeline: LiveDefinition, part: Part | None = None) -> Consumer:
         """Run a pipeline with live inputs in the node's graph.
 
-        It raises the errors of `Pipeline.into` of `Node.pipe`.
+        It raises the errors of `Node.pipe` and `Node.pipeline`.
 
-        :param operator: the operator, if it is already installed in that graph. It is closed after an error
+        :param part: the pipeline, if it is already installed in that graph. It is closed after an error
         """
-        operator = operator or pipeline.install(self._me.graph)
+        self._require_own_routes(pipeline)
+        if part is None and not pipeline.actors:
+            part = pipeline.install(self._me.graph)
         try:
-            self._connect(pipeline.inputs, pipeline.outputs)
+            remote = self._share_outputs(pipeline.inputs, pipeline.outputs)
         except BaseException:
-            operator.close()
+            if part is not None:
+                part.close()
             raise
-        consumer = LivePipeline(self._me.name, self._scope, pipeline.label, operator)
+        consumer = LivePipeline(self._me.name, self._scope, self._me.graph, pipeline)
+        self._private_routes.update(dict.fromkeys(pipeline.private_routes, consumer))
+        if part is None:
+            consumer.start_actors(partial(self._read_soon, remote))
+        else:
+            consumer.adopt(part)
+            self._read_soon(remote)
         self._check.add_consumer(pipeline.label, pipeline.inputs, lambda: consumer.state == "closed")
         return consumer
 
+    def _require_own_routes(self, pipeline: LiveDefinition) -> None:
+        for route in sorted(pipeline.private_routes, key=lambda route: route.address):
+            if (other := self._private_routes.get(route)) is not None and other.state != "closed":
+                raise WiringError(
+                    f"{other.name} and {pipeline.label} both run in the node's graph, so they would mix their"
+                    f" events on {route.text}",
+                    fix="give the route, or its network, another name in one of them",
+                    item=route.text,
+                )
+
     def _connect(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
-        """Share outputs now, and read inputs in the next turn of the event loop,
-        so that all pipelines get the first event.
-        """
+        self._read_soon(self._share_outputs(inputs, outputs))
+
+    def _share_outputs(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> list[Route[Any]]:
+        """Check the grants, share the outputs, and return the inputs that come from other nodes."""
         remote = [route for route in inputs if not is_private(route) and route.address not in self._written]
         for route in remote:
             self._trust.require(Action.META_READ, route)
@@ -166,6 +188,10 @@ class PipelineRunner:
             if not is_private(route):
                 self._share(route)
         self._written.update(route.address for route in outputs)
+        return remote
+
+    def _read_soon(self, remote: Sequence[Route[Any]]) -> None:
+        """Read inputs in the next turn of the event loop, so that all pipelines get the first event."""
         for route in remote:
             self._scope.call_soon_threadsafe(partial(self._read_if_remote, route))
 
