@@ -134,6 +134,13 @@ class Scheduler:
             return False
         return baseline is None or now[:2] != baseline[:2] or now[2] > baseline[2]
 
+    def _is_accepted(self, write: GuardedWrite[Any]) -> bool:
+        """Return whether a write has a new acknowledgement, other than the False of a refusal."""
+        if write.ack_route is None or not self._newer(write.ack_route, write.baseline):
+            return False
+        ack = self._graph.latest(write.ack_route)
+        return ack is None or ack.route.schema.kind != "bool" or ack.value is not False
+
     def missing(self, write: GuardedWrite[Any], epoch: int) -> tuple[str, ...]:
         """Return the guards of a write that do not hold in an epoch."""
         unmet: list[str] = []
@@ -183,7 +190,7 @@ class Scheduler:
             return SchedulerRun(now, tuple(sent), ended)
 
     def _advance(self, write: GuardedWrite[Any], epoch: int, sent: list[Event[Any]]) -> Outcome | None:
-        if write.attempts and write.ack_route is not None and self._newer(write.ack_route, write.baseline):
+        if write.attempts and self._is_accepted(write):
             return "acknowledged"
         if write.expires_at_epoch is not None and epoch > write.expires_at_epoch:
             self._fail(write, "expired")
