@@ -50,6 +50,10 @@ class Link(NamedTuple):
     publish: Callable[[int], Awaitable[None]]
 
 
+async def _apply(value: float) -> float:
+    return value
+
+
 @contextlib.asynccontextmanager
 async def _meshfold(setup: Setup) -> AsyncGenerator[Link]:
     node = setup.node
@@ -57,7 +61,7 @@ async def _meshfold(setup: Setup) -> AsyncGenerator[Link]:
     if arrived is None:
         await node.share(EVENTS).ready(WAIT_S)
     else:
-        node.graph.writes.bind(SETTING).device(lambda value: value)
+        node.graph.writes.bind(SETTING).device(_apply)
         node.graph.observe(EVENTS, lambda event: arrived(event.value))
         await node.share(SETTING.request).ready(WAIT_S)
         await node.read(EVENTS).ready(WAIT_S)

@@ -172,6 +172,10 @@ async def test_calls_and_writes(api: ApiMesh) -> None:
         70,
         "ab" * 16,
     )
+    assert "the level is negative" in (await a.submit("writes/shop/light/level", 424, value=-1))["detail"]
+    await api.shop.share(LIGHT.state).reached("broker")
+    (event,) = (await a.read("routes/shop/light/level/latest"))["events"]
+    assert (event["value"]["desired"], event["value"]["effective"]) == (-1, 70)
 
 
 async def test_a_token_gets_only_what_both_its_role_and_the_node_allow(api: ApiMesh) -> None:

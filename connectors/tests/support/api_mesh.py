@@ -25,7 +25,7 @@ runs = ["*"]
 [roles.till]
 publishes = ["shop/sales/*"]
 declares = ["shop/sales/*"]
-reads = ["shop/sales/*", "shop/stock/*", "hub/>"]
+reads = ["shop/sales/*", "shop/stock/*", "shop/light/*", "hub/>"]
 calls = ["shop/prices/quote", "shop/light/*"]
 runs = ["billing", "shipping", "returns"]
 budgets = { api_work = 100_000_000, api_resources = 10_000 }
@@ -55,6 +55,12 @@ QUOTE = mf.call("shop/prices/quote", Order, dict[str, float])
 LIGHT = mf.WriteBinding.logical("shop", "light", "level", schema=mf.Schema.float())
 
 
+def _dim(level: float) -> float:
+    if level < 0:
+        raise ValueError("the level is negative")
+    return min(level, 70.0)
+
+
 @dataclass
 class ApiMesh:
     mesh: LocalMesh
@@ -79,7 +85,7 @@ async def api_mesh(folder: Path, servers: int = 2) -> AsyncGenerator[ApiMesh]:
         await operator.admin.query(RULES_APPLY, RulesText(RULES))
         shop = await enter(mesh.node("shop"))
         shop.serve(QUOTE)(lambda order: {"each": 6 / order.count})
-        shop.graph.writes.bind(LIGHT).device(lambda level: min(level, 70.0))
+        shop.graph.writes.bind(LIGHT).device(_dim)
         await shop.share(LIGHT.request).ready()
         token = await operator.tokens.create("till", "till")
         nodes = [await enter(mesh.node(f"api-{number}")) for number in range(servers)]

@@ -327,6 +327,9 @@ async def test_a_command_sends_a_setpoint_to_the_address_of_its_binding(
     await simulated_mesh.command("grant issue operator gateway/line/setpoint --action calls")
     sent = await simulated_mesh.command("route publish gateway/line/setpoint 8 --key defrost")
     assert "acknowledged" in sent.out and freezer.written == [("defrost", 8.0)]
+    reader = await simulated_mesh.start("reader")
+    state = (await reader.latest(SETPOINT.state))[None].value
+    assert (state.key, state.desired, state.effective) == ("defrost", 8.0, 8.0)
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
 
 
 @pytest.mark.real_server("it needs a clock that advances while code runs")
-async def test_a_device_runs_in_the_event_loop_only_while_it_is_quick(
+async def test_an_observer_of_requests_runs_in_the_event_loop_only_while_it_is_quick(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     passed_s = [0.0]
@@ -75,8 +75,8 @@ async def test_a_device_runs_in_the_event_loop_only_while_it_is_quick(
         in_loop.append(threading.current_thread() is threading.main_thread())
         return takes_s
 
-    async with writing(mesh) as (_, panel, shadow):
-        shadow.device(device)
+    async with writing(mesh) as (edge, panel, shadow):
+        edge.graph.observe(LAMP.request, lambda event: shadow.report(device(event.value), cause=event))
         values = [number * 1e-9 for number in range(QUICK_MIN + 1)]
         await asyncio.gather(*(panel.request(LAMP.request, one, timeout=WAIT_S) for one in values))
         await asyncio.gather(*(panel.request(LAMP.request, one, timeout=WAIT_S) for one in (1.0, 2.0, 0.0)))

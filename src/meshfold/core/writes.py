@@ -3,6 +3,7 @@
 from meshfold_core.writes.binding import Shadow as Shadow
 from meshfold_core.writes.binding import ShadowState as ShadowState
 from meshfold_core.writes.binding import WriteBinding as WriteBinding
+from meshfold_core.writes.device_state import DeviceState as DeviceState
 from meshfold_core.writes.guarded import Scheduler as Scheduler
 from meshfold_core.writes.guarded import SchedulerRun as SchedulerRun
 from meshfold_core.writes.guarded import SchedulerSnapshot as SchedulerSnapshot

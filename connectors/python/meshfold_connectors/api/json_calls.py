@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Generator
 from typing import TYPE_CHECKING, Any
 
 from meshfold_connectors.api.values import from_json, to_json
@@ -16,7 +18,18 @@ from meshfold_native import check_json
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("call_with_json",)
+__all__ = ("call_with_json", "raising_call_failed")
+
+
+@contextlib.contextmanager
+def raising_call_failed() -> Generator[None]:
+    """Convert the exception of a served function or of a device to `CallFailed`, unless it is one of ours."""
+    try:
+        yield
+    except MeshfoldError:
+        raise
+    except Exception as error:  # noqa: BLE001 - such a function may raise anything
+        raise CallFailed(f"{type(error).__name__}: {error}", kind=type(error).__name__) from None
 
 
 async def call_with_json(
@@ -30,13 +43,9 @@ async def call_with_json(
     """
     call = CallRoute(requests, Route(requests.addr, UNDECODED))
     reply = node.call(call, from_json(requests.schema, value), timeout=timeout_s, traceparent=traceparent)
-    try:
+    with raising_call_failed():
         response: TypedValue = await reply
         schema = Schema.from_description(response.description)
         if schema.kind == "json":
             check_json(response.data)
-    except MeshfoldError:
-        raise
-    except Exception as error:  # noqa: BLE001 - a served function may raise anything
-        raise CallFailed(f"{type(error).__name__}: {error}", kind=type(error).__name__) from None
     return to_json(schema, response.data)

@@ -31,6 +31,7 @@ from meshfold_core.errors import WouldBlock
 from meshfold_core.kernel.alarm import advance_if_alive, start_alarm
 from meshfold_core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks
+from meshfold_core.kernel.device_host import DeviceHost
 from meshfold_core.kernel.dispatcher import Dispatcher, in_loop
 from meshfold_core.kernel.edge import EdgeNote, Subscription
 from meshfold_core.kernel.queue_note import EdgeQueueNote
@@ -65,7 +66,7 @@ if TYPE_CHECKING:
     from meshfold_core.ports.clock import Clock
     from meshfold_native import Queue
 
-__all__ = ("Kernel", "SeqRange", "hooks_of", "set_hooks")
+__all__ = ("Kernel", "SeqRange", "device_host_of", "hooks_of", "set_device_host", "set_hooks")
 
 T = TypeVar("T")
 
@@ -92,6 +93,7 @@ class Kernel(GraphBase, Closing):
     #: Where the application reports its problems. For the graph of a node, `meshfold status` shows them.
     problems: Problems
     _consumer_hooks: ConsumerHooks | None = None
+    _device_host: DeviceHost | None = None
 
     def __new__(
         cls,
@@ -420,6 +422,16 @@ def hooks_of(graph: Kernel) -> ConsumerHooks | None:
 def set_hooks(graph: Kernel, hooks: ConsumerHooks) -> None:
     """Attach the hooks of the consumer that runs the graph."""
     graph._consumer_hooks = hooks  # pyright: ignore[reportPrivateUsage] # as above
+
+
+def device_host_of(graph: Kernel) -> DeviceHost | None:
+    """Return what runs the devices of a graph, if it is the graph of a node."""
+    return graph._device_host  # pyright: ignore[reportPrivateUsage] # as above
+
+
+def set_device_host(graph: Kernel, host: DeviceHost) -> None:
+    """Let a node run the devices of its graph."""
+    graph._device_host = host  # pyright: ignore[reportPrivateUsage] # as above
 
 
 def _producer(name: str | None, seed: int | None) -> bytes:

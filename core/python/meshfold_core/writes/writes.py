@@ -54,6 +54,8 @@ class Writes:
 
         :raises WiringError: if the request route is already bound, or it would create a cycle without a
             mailbox or epoch step
+        :raises MeshfoldError: the errors of `Node.share` for the route `state`, if this is the graph of a
+            node that already shares the request route
         """
         shadow = install(self._graph, binding)
         self._state.shadows[binding.request] = shadow
@@ -171,7 +173,8 @@ class Writes:
         :param after_ack: wait for a new event on this route
         :param needs_credit: wait until the route has room
         :param expires_at_epoch: the last epoch in which the value may be published
-        :param ack_route: the route of acknowledgements. Only events that arrive after this call count
+        :param ack_route: the route of acknowledgements. Only events that arrive after this call count, and
+            the value False does not
         :param retry: the policy for republishing the value until it is acknowledged. Each retry happens in
             the first epoch after its backoff. The last attempt is also followed by a backoff before the write
             fails

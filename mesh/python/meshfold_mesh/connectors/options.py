@@ -84,6 +84,12 @@ class SourceOptions:
                 fix="create the binding with acknowledged=True",
                 item="setpoints",
             )
+        if setpoints is not None and setpoints.state.address == into.address:
+            raise WiringError(
+                f"{into.text} has the readings, so it cannot also have the state of the setpoints",
+                fix="give the setpoints another name",
+                item="setpoints",
+            )
         silent_s = None if silent_after is None else positive_ns(silent_after, "silent_after") / 1e9
         ahead_ns = None if ahead_max is None else positive_ns(ahead_max, "ahead_max")
         behind_ns = None if behind_max is None else positive_ns(behind_max, "behind_max")

@@ -80,8 +80,9 @@ class ConnectorRegistry:
         options.require_own_tags(run.options for run in self._runs.values())
         route = options.route
         sides: list[Route[Any]] = [quality_route(route), refused_route(route)]
-        requests = [] if options.setpoints is None else [options.setpoints.request]
-        for owned in (route, *sides, *requests):
+        binding = options.setpoints
+        device: list[Route[Any]] = [] if binding is None else [binding.request, binding.state]
+        for owned in (route, *sides, *device):
             self._trust.require(Action.OWN, owned)
             self._trust.secrecy.require(owned)
         shares = [self._durable_share(output) for output in (route, *sides)]

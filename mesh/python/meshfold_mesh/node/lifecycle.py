@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from meshfold_core.concurrency.scope import error_text
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.kernel.kernel import set_device_host
 from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.base.forks import check_process, register_after_fork
 from meshfold_mesh.base.reply import Reply
@@ -27,6 +28,8 @@ from meshfold_mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.node.cancel_scope import CancelScope, is_requested_end
 from meshfold_mesh.node.declarations import Declaration, DeclaredConsumer
+from meshfold_mesh.node.devices.node_devices import NodeDevices
+from meshfold_mesh.node.devices.parts import DeviceParts
 from meshfold_mesh.node.loop_thread import LoopThread
 from meshfold_mesh.node.session import Session
 from meshfold_mesh.protocol.report import Report
@@ -95,6 +98,8 @@ class NodeLifecycle:
         self.replica = None if run_companion is None else self._claim_replica(run_companion)
         keys = self._enrolment.keys if self.replica is None else self.replica.folder.keys
         self.graph = Graph(name=name, producer=keys.tag, incarnation=os.urandom(8))
+        self.devices = NodeDevices(weakref.ref(self.graph))
+        set_device_host(self.graph, self.devices)
         register_after_fork(self)
 
     def _claim_replica(self, run_companion: RunCompanion) -> ReplicaProcess:
@@ -204,6 +209,7 @@ class NodeLifecycle:
             await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=is_command)
             if self.replica is not None:
                 self.replica.start(session)
+            self._start_devices(session)
             self._start_declarations(session)
         except BaseException as error:
             await self._close(type(error))
@@ -218,6 +224,10 @@ class NodeLifecycle:
         self._thread = LoopThread(f"meshfold-{self._name}")
         self._thread.begin(self.start())
         self.running().me.shutdown.owner = current_caller()
+
+    def _start_devices(self, session: Session) -> None:
+        parts = DeviceParts(session.me, session.trust, session.policy_sync, session.bridges, session.store)
+        self.devices.start(parts, session.handler_scope)
 
     def _start_declarations(self, session: Session) -> None:
         deferred = self._declarations or []

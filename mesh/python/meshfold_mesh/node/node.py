@@ -401,7 +401,8 @@ class Node:
         """Forward all future events on a route of the local graph to the mesh, and return its `Publisher`.
 
         Use `share` instead of `publish` to set the options below, or if operators in the local graph produce
-        the events. Sharing a request route also makes this node accept write requests for it.
+        the events. Sharing a request route also makes this node accept write requests for it. If the graph
+        has its binding, the node also shares `WriteBinding.state`, and publishes the device's state there.
 
         The events of a durable route are stored in order, first on this node's disk and then at the broker.
         See `Publisher.reached`. The route declares whether its events are stored, and for how long. If this
@@ -989,8 +990,7 @@ class Node:
 
         The value is encrypted for the owner. The owner checks the grant, its budget and the fence, and then
         publishes the value on its request route at most once. It accepts this node's requests for a route in
-        call order. The owner runs its device in a thread, or in its event loop as long as the device responds
-        within half a millisecond.
+        call order. A request is never stored for later delivery. See `Shadow.device` for how it is applied.
 
         :param timeout: the overall deadline. The owner waits for the device for up to 80% of it. It rejects a
             request whose deadline has passed, even if the clocks of the two nodes differ
@@ -999,9 +999,12 @@ class Node:
         :param key: the partition key of the event. Like `time`, `correlation` and `parents`, it has the same
             meaning as in `Graph.publish`. The event inherits taints and labels as in `publish`
         :param traceparent: a W3C trace context that the event continues, within this site
+        :raises Exception: the exception that the device raised in time, with its class and message as in
+            `call`
         :raises GrantDenied: if this node has no grant with WRITE_REQUEST on the route
         :raises TransportTimeout: if no node shares the route, or if no response arrives. In the second case
-            the value may or may not have been written
+            the value may or may not have been written. Its field `may_have_run` is false if the device was
+            busy until the request expired
         :raises EncodeError, SchemaMismatch: if the value does not match the schema, on either node
         :raises TooLarge: if the value exceeds 512 KiB
         :raises Fenced: if a newer leader has been elected

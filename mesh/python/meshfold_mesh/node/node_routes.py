@@ -78,9 +78,13 @@ class NodeRoutes:
             if grace is not None:
                 session.bridge_factory.rule.limit_grace(r, grace)
             if options is None:
+                # First, so that no request is accepted if the state cannot be shared.
+                self._lifecycle.devices.publish_state(r)
                 return session.bridge_factory.share(r, express, fence, flow)
             session.presence.hints.sharing_durably(r)
-            return session.store.routes.share(r, options, flow, express=express, fence=fence)
+            publisher = session.store.routes.share(r, options, flow, express=express, fence=fence)
+            self._lifecycle.devices.publish_state(r)
+            return publisher
 
         return self._lifecycle.declare(f"the bridge of {r.text}", start)
 

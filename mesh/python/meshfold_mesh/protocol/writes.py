@@ -6,6 +6,7 @@ from typing import Final, Literal
 
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.raised_errors import RaisedError
 
 __all__ = ("WRITE_OUTCOME", "WriteOutcome", "WriteState")
 
@@ -27,6 +28,8 @@ class WriteOutcome(Record, frozen=True, omit_defaults=True):
     #: whether that schema differs from the one of the owner's requests, because the device reports a
     #: different quantity
     observed: bool = False
+    #: why the device has failed. The state is then `refused`
+    error: RaisedError | None = None
 
 
 WRITE_OUTCOME: Final = Codec("message.write_outcome", WriteOutcome, "json")

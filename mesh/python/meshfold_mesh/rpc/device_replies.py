@@ -1,4 +1,4 @@
-"""Correlates write requests with the acknowledgements and reports that a device publishes for them."""
+"""Correlates write requests with the acknowledgements, reports and errors of a device."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.converters import sent_description
+from meshfold_mesh.base.reply import is_running_loop
+from meshfold_mesh.protocol.raised_errors import RaisedError
 from meshfold_mesh.protocol.writes import WriteOutcome, WriteState
 
 if TYPE_CHECKING:
@@ -25,8 +27,15 @@ REPLIES_MAX: Final = 1024
 IDLE_S: Final = 5.0
 
 
+class _Failure(NamedTuple):
+    """Like an event, it has the request as its parent."""
+
+    parents: tuple[str]
+    error: RaisedError
+
+
 class _Waiting(NamedTuple):
-    events: deque[Event[Any]]
+    events: deque[Event[Any] | _Failure]
     came: asyncio.Event
 
 
@@ -43,7 +52,7 @@ class DeviceReplies:
         self._shadow: Shadow[Any, Any] | None = None
         self._observers = contextlib.ExitStack()
         #: what the device published since `expect`
-        self._recent: deque[Event[Any]] = deque(maxlen=REPLIES_MAX)
+        self._recent: deque[Event[Any] | _Failure] = deque(maxlen=REPLIES_MAX)
         self._waiting: dict[str, _Waiting] = {}
         self._used = False
         self._timer: asyncio.TimerHandle | None = None
@@ -62,6 +71,7 @@ class DeviceReplies:
         for shadow in self._graph.writes.shadows():
             if shadow.binding.request == self._route:
                 self._shadow = shadow
+                self._observers.callback(shadow.observe_failures(self._on_failure))
                 for r in (shadow.binding.ack, shadow.binding.reported):
                     if r is not None:
                         self._observers.enter_context(
@@ -76,14 +86,20 @@ class DeviceReplies:
         else:
             self.close()
 
-    def _on_event(self, event: Event[Any]) -> None:
+    def _on_failure(self, write: str, error: Exception) -> None:
+        self._on_event(_Failure((write,), RaisedError.of(error)))
+
+    def _on_event(self, event: Event[Any] | _Failure) -> None:
         """Runs in the thread of the device."""
         self._recent.append(event)
         for parent in event.parents if self._waiting else ():
             waiting = self._waiting.get(parent)
             if waiting is not None:
                 waiting.events.append(event)
-                self._scope.call_soon_threadsafe(waiting.came.set)
+                if is_running_loop(self._scope.loop):
+                    waiting.came.set()
+                else:
+                    self._scope.call_soon_threadsafe(waiting.came.set)
 
     def outcome(self, write: str) -> WriteOutcome | None:
         """Return the outcome of the request that was just published.
@@ -110,14 +126,16 @@ class DeviceReplies:
             del self._waiting[write]
         return self._outcome_of(write, list(waiting.events))
 
-    def _caused_by(self, write: str) -> list[Event[Any]]:
+    def _caused_by(self, write: str) -> list[Event[Any] | _Failure]:
         return [event for event in tuple(self._recent) if write in event.parents]
 
-    def _outcome_of(self, write: str, events: list[Event[Any]]) -> WriteOutcome:
+    def _outcome_of(self, write: str, events: list[Event[Any] | _Failure]) -> WriteOutcome:
         state: WriteState = "reported" if events else "taken"
         report = None
         ack = None if self._shadow is None else self._shadow.binding.ack
         for event in events:
+            if isinstance(event, _Failure):
+                return WriteOutcome(write, "refused", error=event.error)
             if ack is not None and event.route.address == ack.address:
                 if state == "reported":
                     state = "acknowledged" if event.value else "refused"

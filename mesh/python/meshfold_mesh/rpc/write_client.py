@@ -336,6 +336,8 @@ def _decode(document: bytes, owner: Identity) -> WriteOutcome:
 
 
 def _read(r: Route[T], outcome: WriteOutcome, owner: str) -> WriteResponse[T]:
+    if outcome.error is not None:
+        raise outcome.error.to_error(owner)
     try:
         return WriteResponse(outcome.write, owner, outcome.state, _reported(r, outcome))
     except (SchemaMismatch, DecodeError) as error:

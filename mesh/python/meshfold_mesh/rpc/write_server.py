@@ -1,12 +1,12 @@
 """The owner's side of write requests: authorisation, ordering and the response.
 
 An accepted request becomes an event on the owner's request route, like a local one. The response contains the
-device's acknowledgement. If none arrives in time, it contains the first report that the request caused, or
-else only that the request was accepted.
+device's error or acknowledgement. If neither arrives in time, it contains the first report that the request
+caused, or else only that the request was accepted.
 
-A request is published in a thread, because the device may block. Handing it to the thread takes longer than a
-fast device does, so after many fast requests they are published in the event loop, until they become slow
-again.
+A request is published in a thread, because an observer that acts as the device may block. Handing it to the
+thread takes longer than a fast observer does, so after many fast requests they are published in the event
+loop, until they become slow again. The function of `Shadow.device` does not run during the publication.
 
 Invariants: sender, grant, budget and fence are checked for every request. One writer's requests are accepted
 in the order in which they were sent. A rejected request changes nothing. No request is accepted after its

@@ -88,6 +88,9 @@ def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
     if "." in target and "/" not in target:
         return (Capability(_ON_ROUTES[verb][0][0], full_pattern(target)),)
     permissions = [Capability(actions, route_pattern(target, start)) for actions, start in _ON_ROUTES[verb]]
+    if verb == "serves" and target.rpartition("/")[2] not in ("*", ">"):
+        # The state of a device. With a wildcard, this would include routes that belong to no device.
+        permissions.append(Capability(_OWNING, route_pattern(target, EVENTS)))
     owner, _, rest = target.partition("/")
     if verb in ("publishes", "reads") and rest == ">" and owner not in (*RESERVED_NAMES, "*"):
         permissions.append(Capability(permissions[0].actions, f"state.internal.{owner}{_APP_KEYS}"))

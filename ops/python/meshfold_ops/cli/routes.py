@@ -32,6 +32,7 @@ from meshfold_core.model.keys import is_selected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
+from meshfold_core.writes.device_state import DeviceState
 from meshfold_mesh.base.durations import parse_duration
 from meshfold_mesh.base.sizes import parse_size
 from meshfold_mesh.protocol.call import Record
@@ -539,6 +540,7 @@ async def _require_still_live(node: Node, r: Route[Any]) -> None:
 
 async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[str, str]:
     """Publish `item`, or send it to the owner of a request route. Return what the command prints about it."""
+    from meshfold_connectors.api.json_calls import raising_call_failed
     from meshfold_connectors.api.values import from_json
 
     item = from_json(r.schema, item)
@@ -548,7 +550,8 @@ async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[st
         return {"event": (await node.publish(r, item, key=key, until="broker")).id}
     if r.addr.variant != "request":
         return {"event": (await node.graph.apublish(r, item, key=key)).id}
-    response = await node.request(r, item, key=key)
+    with raising_call_failed():
+        response = await node.request(r, item, key=key)
     row = {"event": response.write, "state": response.state, "owner": response.owner}
     return row | ({"value": json.dumps(response.value, default=str)} if response.value is not None else {})
 
@@ -604,7 +607,9 @@ async def _outgoing(node: Node, text: str, schema: str | None, first: Any) -> Ro
         # The permission to request a value does not include the route with the same name.
         lookup = FoundDeclaration(None)
         denied = error
-    if lookup.declared is None and "/" in text:
+    if "/" in text and (
+        lookup.declared is None or lookup.declared.schema.get("name") == DeviceState.__name__
+    ):
         with contextlib.suppress(GrantDenied):
             if requests := (await look_up(node, _requests_of(address))).declared:
                 return requests.route()

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from meshfold_connectors.api.context import RequestContext
-from meshfold_connectors.api.json_calls import call_with_json
+from meshfold_connectors.api.json_calls import call_with_json, raising_call_failed
 from meshfold_connectors.api.messages import CallRequest, CallResponse, WriteRequest, WriteResponse
 from meshfold_connectors.api.values import from_json, or_none, to_json
 from meshfold_core.errors import EncodeError
@@ -31,10 +31,11 @@ async def call(context: RequestContext, body: CallRequest) -> CallResponse:
 async def write(context: RequestContext, body: WriteRequest) -> WriteResponse:
     """Ask the owner of a device to write a value, such as a setpoint.
 
-    It is written at most once. Check `state`, because a refusal by the device also has the status 200.
+    It is written at most once. Check `state`, because a refusal by the device also has the status 200. If
+    the device raises an exception of its own, the status is 424.
     """
     route = await context.route("calls", "write")
-    response = await context.node.request(
+    reply = context.node.request(
         route,
         from_json(route.schema, body.value),
         timeout=body.timeout,
@@ -42,6 +43,8 @@ async def write(context: RequestContext, body: WriteRequest) -> WriteResponse:
         parents=or_none(body.parents) or (),
         traceparent=context.traceparent,
     )
+    with raising_call_failed():
+        response = await reply
     return WriteResponse(
         response.write, response.owner, response.state, _reported(route.schema, response.value)
     )

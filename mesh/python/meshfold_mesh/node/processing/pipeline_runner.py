@@ -27,6 +27,7 @@ from meshfold_mesh.live import Bridge, OutgoingBridge
 from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.devices.pipeline_outputs import require_own_devices
 from meshfold_mesh.node.failure_log import FailureLog
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.node.processing.live_pipeline import LivePipeline
@@ -120,6 +121,7 @@ class PipelineRunner:
 
         inputs = [route for route in tasks[0].live_inputs if not is_read_time(route)]
         outputs = tasks[0].outputs
+        require_own_devices(self._me.graph, outputs)
         for route in inputs:
             if route.latest:
                 self._trust.require(Action.META_READ, route)
@@ -159,6 +161,7 @@ class PipelineRunner:
         """Share outputs now, and read inputs in the next turn of the event loop,
         so that all pipelines get the first event.
         """
+        require_own_devices(self._me.graph, outputs)
         remote = [route for route in inputs if not is_private(route) and route.address not in self._written]
         for route in remote:
             self._trust.require(Action.META_READ, route)

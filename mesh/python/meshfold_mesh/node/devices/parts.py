@@ -1,0 +1,23 @@
+"""`DeviceParts`: the components of a connected node that its devices need."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.log.lazy_log import LazyLog
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+
+__all__ = ("DeviceParts",)
+
+
+class DeviceParts(NamedTuple):
+    """They belong to one run of the node."""
+
+    me: ThisNode
+    trust: MeshTrust
+    policy_sync: PolicySync
+    bridges: Bridges
+    store: LazyLog
