@@ -27,7 +27,6 @@ NEEDS_MESH = {
     "mesh/allow_a_read",
     "mesh/trace_in_jaeger",
     "failover/leader_election",
-    "devices/dim_a_lamp",
     "storage/latest_values",
     "actors/network_on_two_nodes",
     "storage/analyse_history",
