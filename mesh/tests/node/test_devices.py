@@ -127,6 +127,7 @@ async def test_a_dashboard_starts_with_the_state_while_the_device_is_offline(
     await panel.request(OPENING.request, 90.0)
     await mesh.stop(plc)
     panel = await mesh.restart(panel)
+    assert (await anext(panel.stream(OPENING.state))).value.effective == 80.0
     assert (await anext(panel.stream(OPENING.effective))).value == 80.0
     assert await summary_at(mesh, panel) == (90.0, 80.0, 80.0, STABLE)
     assert '"effective":80.0' in (await mesh.command("route latest valve/flow/open")).out.replace(" ", "")

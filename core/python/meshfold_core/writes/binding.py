@@ -126,7 +126,7 @@ class WriteBinding(Generic[I, O]):
         return self._stored(Route(address, schema, shreddable=self.request.shreddable))
 
     def _stored(self, r: Route[Any]) -> Route[Any]:
-        return r.with_options(retention=self.retention, linger=STATE_LINGER)
+        return r.with_options(retention=self.retention, latest=True, linger=STATE_LINGER)
 
     @classmethod
     def logical(
