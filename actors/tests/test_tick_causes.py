@@ -76,3 +76,23 @@ def test_a_result_names_further_causes_and_a_failure_shifts_no_pairs(run: Any) -
         ["table:7"],
         ["TIME_ESTIMATED", "TRUST_UNVERIFIED"],
     )
+
+
+class Measure(Actor):
+    table = In(bytes)
+    out = Out(int)
+
+    def run(self, tick: Tick[None]) -> None:
+        tick.done(out=len(tick[self.table]) + len(tick.event(self.table).value))
+
+
+@pytest.mark.parametrize("run", ["inline", "thread", pytest.param("process", marks=pytest.mark.slow)])
+def test_reading_a_lazy_input_fetches_it(run: Any) -> None:
+    with Graph() as graph, Network(graph, "lab") as net:
+        net.add("measure", Measure, run=run)
+        net.start()
+        graph.connect(TABLES, net.route("measure.table"))
+        graph.payloads.publish_value(TABLES, b"abc")
+        assert net.drain()
+        result = graph.latest(net.route("measure.out"))
+    assert result is not None and result.value == 6

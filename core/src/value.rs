@@ -75,7 +75,7 @@ pub enum Value {
     Object(Object),
     /// Only the metadata of the event was sent. An operator that needs the value fails.
     Gone,
-    /// The unopened lazy payload of this event. Operators can pass it on, but fail if they need the value.
+    /// The unopened lazy payload of this event. Operators can pass it on, and the caller fetches it for its functions.
     Lazy(Arc<Event>),
     /// The same, after the caller has checked that it has the schema of the route that it is sent to.
     Forwarded(Arc<Event>),

@@ -10,7 +10,6 @@ import pytest
 
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import PayloadDamaged, PayloadGone, TooLarge
-from meshfold.core.stores import Keyspace
 from meshfold_core.payloads.chunks import CHUNK_BYTES
 from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 
@@ -68,20 +67,20 @@ def test_save_continues_after_an_error_and_replaces_damaged_chunks(file: Path) -
 
 
 def test_a_stored_file_outlives_the_file_and_the_graph_until_it_is_evicted(file: Path) -> None:
-    with Keyspace(file.with_name("store")) as store:
-        first = Graph(name="rover")
-        second = Graph(name="rover")
-        for graph, r in ((first, SCANS), (second, SCANS), (second, OTHER)):
-            graph.payloads.configure(r, PayloadPolicy("separate_store", store=store))
-        event = first.payloads.publish_file(SCANS, file)
-        file.unlink()
-        assert second.payloads.open(event).data == DATA
-        with pytest.raises(PayloadGone):
-            second.payloads.chunks(OTHER, event.payload_reference or "")
-        second.payloads.evict(event)
-        assert list(store.keys()) == []
-        with pytest.raises(PayloadGone):
-            second.payloads.open(event)
+    store = file.with_name("store")
+    first = Graph(name="rover")
+    second = Graph(name="rover")
+    for graph, r in ((first, SCANS), (second, SCANS), (second, OTHER)):
+        graph.payloads.configure(r, PayloadPolicy("separate_store", store=store))
+    event = first.payloads.publish_file(SCANS, file)
+    file.unlink()
+    assert second.payloads.open(event).data == DATA
+    with pytest.raises(PayloadGone):
+        second.payloads.chunks(OTHER, event.payload_reference or "")
+    second.payloads.evict(event)
+    assert list(store.glob("*/*")) == []
+    with pytest.raises(PayloadGone):
+        second.payloads.open(event)
 
 
 def test_a_source_that_exceeds_the_cache_is_read_once(file: Path) -> None:

@@ -16,6 +16,7 @@ from meshfold.core import (
     StoreDamaged,
     WiringError,
     WouldBlock,
+    key,
     route,
     value,
 )
@@ -24,6 +25,7 @@ from meshfold.core.stores import Keyspace
 from meshfold_core.model.clocks import ManualClock
 from meshfold_core.operators.checkpoint import restore_checkpoint, save_checkpoint
 from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
+from meshfold_native import push_events
 
 CLOUD = route("lidar-1", "scan", "cloud", schema=Schema.str(), layer="bulk")
 NUMBERS = route("lidar-1", "scan", "numbers", schema=Schema.int())
@@ -49,7 +51,7 @@ def test_whoever_looks_at_metadata_reads_no_payload() -> None:
     disk = Disk()
     seen: list[Event[str]] = []
     graph.observe(CLOUD, seen.append)
-    graph.pipe(CLOUD).filter(lambda value: True).into(route("lidar-1", "scan", "copy", schema=Schema.str()))
+    graph.pipe(CLOUD).filter(key == "k").into(route("lidar-1", "scan", "copy", schema=Schema.str()))
     event = graph.payloads.publish(CLOUD, LazyPayloadSource(disk), key="k", epoch=3)
     assert (seen[0].id, seen[0].key, seen[0].epoch, seen[0].payload) == (event.id, "k", 3, None)
     assert graph.latest(CLOUD) is not None
@@ -78,11 +80,12 @@ def test_a_function_never_gets_none_for_a_payload_that_is_not_here() -> None:
     graph.pipe(CLOUD).observe(got.append, name="observed")
     graph.pipe(CLOUD).filter(value != "x").into(copy, name="expression")
     graph.pipe(CLOUD).window(2).observe(got.append, name="window")
-    graph.payloads.publish(CLOUD, LazyPayloadSource(Disk()))
+    lost = Graph(name="other").payloads.publish(CLOUD, LazyPayloadSource(Disk()))
+    push_events(graph, CLOUD, [lost])
     assert got == []
     count, failures = graph.failures()
     assert count == 4
-    assert sum("PayloadGone: the payload is not here" in error for _, error in failures) == 3
+    assert sum("is not in this graph" in error for _, error in failures) == 3
     assert sum("payload that is not here" in error for _, error in failures) == 1
     assert graph.flow.published(copy) == 0
     # One that is here goes on as ever.
@@ -153,19 +156,18 @@ def test_opening_what_was_evicted_is_an_error_and_never_empty_bytes() -> None:
 
 @pytest.mark.covers("M91")
 def test_each_retention_keeps_payloads_its_own_way(tmp_path: Path) -> None:
-    with Keyspace(tmp_path / "k") as store:
-        for policy, reads in (
-            (PayloadPolicy("inline"), 1),
-            (PayloadPolicy("external_store"), 3),
-            (PayloadPolicy("separate_store", store=store), 1),
-        ):
-            graph = Graph()
-            disk = Disk()
-            graph.payloads.configure(CLOUD, policy)
-            graph.flow.retain(CLOUD, history=0)
-            event = graph.payloads.publish(CLOUD, LazyPayloadSource(disk))
-            assert [graph.payloads.open(event).value for _ in range(3)] == ["points"] * 3
-            assert disk.reads == reads, policy.retention
+    for policy, reads in (
+        (PayloadPolicy("inline"), 1),
+        (PayloadPolicy("external_store"), 3),
+        (PayloadPolicy("separate_store", store=tmp_path), 1),
+    ):
+        graph = Graph()
+        disk = Disk()
+        graph.payloads.configure(CLOUD, policy)
+        graph.flow.retain(CLOUD, history=0)
+        event = graph.payloads.publish(CLOUD, LazyPayloadSource(disk))
+        assert [graph.payloads.open(event).value for _ in range(3)] == ["points"] * 3
+        assert disk.reads == reads, policy.retention
     graph = Graph()
     disk = Disk()
     graph.payloads.configure(CLOUD, PayloadPolicy("non_replayable"))
@@ -175,7 +177,7 @@ def test_each_retention_keeps_payloads_its_own_way(tmp_path: Path) -> None:
         graph.payloads.open(event)
     wrongs: tuple[dict[str, Any], ...] = (
         {"retention": "somewhere"},
-        {"retention": "separate_store"},
+        {"store_bytes": 0},
         {"opens": 0},
     )
     for wrong in wrongs:

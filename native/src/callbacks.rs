@@ -1,7 +1,6 @@
 //! Python functions that the graph calls: observers, functions of stages, and wakeups of readers.
 
 use std::slice;
-use std::sync::Arc;
 
 use meshfold_core::engine::{Outcome, SideItem};
 use meshfold_core::event::Event;
@@ -17,7 +16,7 @@ use crate::codec::{decode, encode};
 use crate::graph::GraphBase;
 use crate::observers::call_observer;
 use crate::route::RouteBase;
-use crate::values::{give, gone, instant, take, take_key};
+use crate::values::{give, instant, take, take_key};
 
 /// What to call for an edge or a node.
 pub(crate) enum Callback {
@@ -133,7 +132,7 @@ pub(crate) fn failed(
     if failure.is_instance_of::<PyException>(py) {
         return Some(failure.to_string());
     }
-    interrupted.get_or_insert(failure);
+    crate::lazy::interrupt(py, failure, interrupted);
     None
 }
 
@@ -194,13 +193,10 @@ impl GraphBase {
         Ok(value.into_bound(py))
     }
 
-    /// Pass the lazy payload of an event to a route, which must have the same schema.
-    fn forward(&self, py: Python<'_>, event: &Arc<Event>, sink: &RouteBase) -> PyResult<Outcome> {
+    /// Whether the lazy payload of an event can go to a route unopened, which needs the same schema.
+    fn can_forward(&self, py: Python<'_>, event: &Event, sink: &RouteBase) -> bool {
         let source = self.state().route_of(py, event);
-        if source.is_none_or(|source| source.get().schema_id != sink.schema_id) {
-            return Err(gone(py));
-        }
-        Ok(Outcome::Value(Value::Forwarded(event.clone())))
+        source.is_some_and(|source| source.get().schema_id == sink.schema_id)
     }
 
     /// Encode an item of a side output with the schema of its route. `Err` holds the exception.
@@ -213,7 +209,9 @@ impl GraphBase {
                 decode(py, route.get(), payload)?;
                 payload.clone()
             }
-            Value::Lazy(event) => return self.forward(py, event, route.get()),
+            Value::Lazy(event) if self.can_forward(py, event, route.get()) => {
+                return Ok(Outcome::Value(Value::Forwarded(event.clone())));
+            }
             value => encode(route.get(), &self.given(py, value)?)?,
         };
         Ok(Outcome::Value(Value::encoded(payload)))
@@ -311,8 +309,10 @@ impl Functions {
     }
 
     fn end(&self, py: Python<'_>, graph: &GraphBase, value: &Value) -> PyResult<Outcome> {
-        if let (Value::Lazy(event), Some((_, sink)), None) = (value, &self.sink, &self.observer) {
-            return graph.forward(py, event, sink.get());
+        if let (Value::Lazy(event), Some((_, sink)), None) = (value, &self.sink, &self.observer)
+            && graph.can_forward(py, event, sink.get())
+        {
+            return Ok(Outcome::Value(Value::Forwarded(event.clone())));
         }
         let value = &graph.given(py, value)?;
         if let Some(observer) = &self.observer {

@@ -22,6 +22,8 @@ pub(crate) struct Event {
     /// The published object, if it is immutable.
     known: Option<Py<PyAny>>,
     value: OnceLock<Py<PyAny>>,
+    /// For a lazy input of a tick: the step of its actor, whose method `fetch` returns the value.
+    pub(crate) fetcher: Option<Py<PyAny>>,
 }
 
 const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
@@ -80,6 +82,7 @@ impl Event {
             route,
             known,
             value: OnceLock::new(),
+            fetcher: None,
         }
     }
 }
@@ -89,6 +92,7 @@ impl Event {
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.route)?;
         visit.call(&self.known)?;
+        visit.call(&self.fetcher)?;
         self.value.get().map_or(Ok(()), |value| visit.call(value))
     }
 
@@ -116,6 +120,11 @@ impl Event {
         }
         let route = self.route.get();
         let Some(payload) = &self.inner.payload else {
+            if let Some(fetcher) = &self.fetcher {
+                let plain = Self::with_value(self.inner.clone(), self.route(py), None);
+                let value = fetcher.call_method1(py, "fetch", (plain,))?;
+                return Ok(self.value.get_or_init(|| value).clone_ref(py));
+            }
             let what = format!("event {} of {} has no payload here", self.id(), route.text);
             let fix = "this reader has only META_READ, or the payload is lazy";
             return Err(error(py, "PayloadGone", &what, fix, ("route", &route.text)));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use meshfold_core::engine::{Engine, Kind};
 use meshfold_core::event::{Event as Inner, Tag};
@@ -113,6 +113,8 @@ pub(crate) struct GraphBase {
     pub(crate) starter: Mutex<Option<Py<PyAny>>>,
     /// Returns the context manager for a span around a function. See `trace_start`.
     pub(crate) open_span: Mutex<Option<Py<PyAny>>>,
+    /// See `set_fetcher`. A weak reference is in no cycle, so the garbage collector need not see it.
+    pub(crate) fetcher: OnceLock<Py<PyAny>>,
     pub(crate) clock: Clock,
     pub(crate) producer: Tag,
     pub(crate) incarnation: AtomicU64,
@@ -247,6 +249,7 @@ impl GraphBase {
             wakeup: Arc::default(),
             alarmed: AtomicBool::new(false),
             open_span: Mutex::default(),
+            fetcher: OnceLock::new(),
             starter: Mutex::default(),
             clock: Clock::of(py, clock)?,
             producer,

@@ -29,6 +29,7 @@ mod host;
 mod incoming;
 mod job_table;
 mod keys;
+mod lazy;
 mod lineage;
 mod mailbox;
 mod many;
@@ -131,6 +132,8 @@ mod meshfold_native {
     #[pymodule_export]
     const HASH_SLOTS: usize = crate::keys::HASH_SLOTS;
     #[pymodule_export]
+    use crate::lazy::{PayloadPending, forwarded_reference, publish_reference, set_fetcher};
+    #[pymodule_export]
     use crate::lineage::{inherited_from, parent_ranges, set_intermediate};
     #[pymodule_export]
     use crate::mailbox::{MailboxBase, attach_mailbox, credit_rows, mailbox_of};
@@ -197,8 +200,7 @@ mod meshfold_native {
     use crate::versions::forget_routes;
     #[pymodule_export]
     use crate::writes::{
-        checkpoint_rows, end_route, forwarded_from, frozen, live_until, lives, own, publish_owned,
-        publish_reference,
+        checkpoint_rows, end_route, frozen, live_until, lives, own, publish_owned,
     };
 
     /// See `meshfold_core::event`.

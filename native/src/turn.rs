@@ -379,8 +379,7 @@ impl GraphBase {
     ) {
         let Err(failure) = result else { return };
         if !failure.is_instance_of::<PyException>(py) {
-            interrupted.get_or_insert(failure);
-            return;
+            return crate::lazy::interrupt(py, failure, interrupted);
         }
         self.keep_failure(py, edge, &failure.to_string());
     }

@@ -285,7 +285,7 @@ pub(crate) fn gone(py: Python<'_>) -> PyErr {
         py,
         "PayloadGone",
         "the payload is not here, so the operator has no value to work with",
-        "open it first with graph.payloads.open, and publish the result",
+        "read the route with a grant for its payloads",
         ("event", ""),
     )
 }
@@ -294,7 +294,8 @@ pub(crate) fn gone(py: Python<'_>) -> PyErr {
 pub(crate) fn give(py: Python<'_>, value: &Value, graph: &GraphBase) -> PyResult<Py<PyAny>> {
     Ok(match value {
         Value::None => py.None(),
-        Value::Gone | Value::Lazy(_) | Value::Forwarded(_) => return Err(gone(py)),
+        Value::Gone => return Err(gone(py)),
+        Value::Lazy(event) | Value::Forwarded(event) => graph.fetch_value(py, event)?,
         Value::Float(float) => PyFloat::new(py, *float).into_any().unbind(),
         Value::Int(int) => int.into_pyobject(py)?.into_any().unbind(),
         Value::Bool(truth) => PyBool::new(py, *truth).to_owned().into_any().unbind(),

@@ -146,6 +146,7 @@ impl GraphBase {
         if index == state.routes.len() {
             let text = &route.get().text;
             state.engine.set_lane(index, lane_of(text));
+            state.engine.name_route(index, text);
             if text.split('.').nth(1) == Some("ephemeral") {
                 state.engine.undeclared(index);
             }

@@ -7,7 +7,6 @@ use meshfold_core::operator::Extent;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
 
-use crate::envelope;
 use crate::event::Event;
 use crate::graph::GraphBase;
 use crate::route::RouteBase;
@@ -62,43 +61,6 @@ pub(crate) fn publish_owned(
     envelope: Option<&Bound<'_, PyDict>>,
 ) -> PyResult<Py<Event>> {
     graph.publish_one(r, value, Full::Wait, envelope, true)
-}
-
-/// Return the event whose lazy payload an operator has forwarded to a route under this reference.
-#[pyfunction]
-pub(crate) fn forwarded_from(
-    py: Python<'_>,
-    graph: &GraphBase,
-    r: &Bound<'_, RouteBase>,
-    reference: &str,
-) -> PyResult<Option<Event>> {
-    let index = graph.index(py, r)?;
-    let source = graph.state().engine.forwarded_from(index, reference);
-    source.map(|source| graph.event(py, source)).transpose()
-}
-
-/// Publish the metadata of a value whose payload is stored at `reference`.
-#[pyfunction]
-#[pyo3(signature = (graph, r, reference, **envelope), text_signature = "(graph, r, reference, **envelope)")]
-pub(crate) fn publish_reference(
-    py: Python<'_>,
-    graph: &GraphBase,
-    r: &Bound<'_, RouteBase>,
-    reference: &str,
-    envelope: Option<&Bound<'_, PyDict>>,
-) -> PyResult<Event> {
-    let now = graph.clock.now(py)?;
-    let mut input = envelope::input(py, envelope, now)?;
-    input.payload_ref = Some(reference.into());
-    let index = graph.index(py, r)?;
-    let mut made = None;
-    graph.submit(py, &r.get().text, Full::Wait, |engine| {
-        engine.read_clocks(now);
-        made = Some(engine.publish_taking(index, &mut input)?);
-        Ok(())
-    })?;
-    let made = made.ok_or_else(|| pyo3::exceptions::PyRuntimeError::new_err("not published"))?;
-    Ok(Event::new(made, r.clone().unbind()))
 }
 
 /// Keep an ephemeral route alive until a time in ns of the graph's clock.

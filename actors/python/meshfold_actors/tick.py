@@ -13,6 +13,7 @@ from meshfold_actors.streams.reader import TIMEOUT_S, ByteStream
 from meshfold_actors.streams.writer import StreamWriter
 from meshfold_core.durations import Duration, positive_ns, to_seconds
 from meshfold_core.errors import Rejected, WiringError, WouldBlock
+from meshfold_core.model.failure_policy import is_unfetched
 from meshfold_native import TickBase
 
 if TYPE_CHECKING:
@@ -38,12 +39,14 @@ class TickOutcome:
     :param timer: the delay until `on_timer` in ns. A negative value cancels the timer, and None leaves it
         unchanged
     :param is_rejected: whether the failure is a `Rejected`
+    :param is_unfetched: whether the failure is that a lazy payload could not be fetched
     """
 
     failure: str | None = None
     late: str | None = None
     timer: int | None = None
     is_rejected: bool = False
+    is_unfetched: bool = False
 
 
 class Tick(TickBase, Generic[S]):
@@ -57,15 +60,17 @@ class Tick(TickBase, Generic[S]):
     __slots__ = ()
 
     def fetch(self, port: In[T] | str) -> T:
-        """Return the value of an input like `tick[port]`, and fetch it first if its payload is lazy.
+        """Return the value of an input, like `tick[port]`. Both fetch it first if its payload is lazy.
 
-        That may wait for another node, so the actor should run in a thread.
+        An actor in a thread or a process waits for the fetch. In a pipeline, any other actor's tick ends
+        here, and is repeated when the payload has arrived. In a node's own graph, such an actor cannot fetch
+        from another node.
 
-        :raises PayloadGone: if the payload is no longer there, or its route no longer retains the event
-        :raises WiringError: in the same cases as `tick[port]`, and for a lazy payload in a process.
-            See also `Payloads.open`
+        :raises PayloadGone: if the payload is no longer there. The tick is not retried
+        :raises TransportTimeout: if the producer does not respond. The tick is not retried
+        :raises WiringError: in the same cases as `event`. See also `Payloads.open`
         """
-        value: T = self._step.fetch(self.event(port))
+        value: T = self.event(port).value
         return value
 
     # State
@@ -275,6 +280,7 @@ class Tick(TickBase, Generic[S]):
         elif error is not None:
             ending.failure = reason_of(error)
             ending.is_rejected = isinstance(error, Rejected)
+            ending.is_unfetched = is_unfetched(error)
         self._over = True
         if ending.failure is None and self._step.stored and self._memory is not None:
             try:

@@ -351,7 +351,10 @@ class TransportClosed(MeshError):
 
 
 class TransportTimeout(MeshError):
-    """No response arrived before the timeout. Fields: `subject`, `timeout_s`."""
+    """No response arrived before the timeout. Fields: `subject`, `timeout_s`.
+
+    For a lazy payload, the field `because` is `payload`.
+    """
 
     code = "mesh.transport_timeout"
     retryable = True

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from meshfold_core.links.links import Links
     from meshfold_core.manifest.document import Manifest
     from meshfold_core.manifest.plan import Plan
+    from meshfold_core.model.event import Event
     from meshfold_core.model.failure_policy import Retry
     from meshfold_core.model.lineage import Lineage
     from meshfold_core.model.policy import FlowPolicy
@@ -625,6 +626,13 @@ class Graph(Kernel):
     def _repr_mimebundle_(self, include: Any = None, exclude: Any = None) -> dict[str, str]:
         """Return the formats that notebooks can display."""
         return {"text/markdown": f"```mermaid\n{self.diagram()}```\n", "text/plain": repr(self)}
+
+    def _fetch_value(self, event: Event[T]) -> T:
+        """Return the value of an event with a lazy payload. The engine calls this for functions."""
+        from meshfold_core.payloads.payloads import fetch_input
+
+        value: T = event.route.decode_value(fetch_input(self.payloads, event))
+        return value
 
     def _state_of(self, kind: type[T]) -> T:
         """Return the state of a feature. It is created on first use, once for all threads."""

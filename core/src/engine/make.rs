@@ -134,7 +134,7 @@ impl Engine {
             item.mark(LINEAGE_TRUNCATED);
         }
         let (payload, payload_ref) = match &item.value {
-            Value::Forwarded(source) => (None, Some(self.routes[route].forwarded.add(own, source))),
+            Value::Forwarded(source) => (None, Some(self.add_forwarded(route, own, source))),
             _ => (payload, None),
         };
         self.routes[route].has_given_times = true;

@@ -38,6 +38,9 @@ pub type Fault = &'static str;
 /// The fault of a path that leads nowhere. `exists` and some templates handle it.
 pub(crate) const MISSING: Fault = "the field or item is missing";
 
+const NO_PAYLOAD: Fault =
+    "the expression needs a payload that is not here; only a Python function fetches a lazy one";
+
 const NO_FIELDS: Fault = "the value has no fields";
 
 /// Whether a fault means that a field is not there.
@@ -62,6 +65,8 @@ pub enum Expr {
     FullKey,
     /// The device time, ns.
     Time,
+    /// The labels, as a list of texts.
+    Labels,
     /// An operation.
     Apply(Op, Vec<Expr>),
     /// A function.
@@ -98,8 +103,8 @@ pub enum PathSegment {
 
 impl Expr {
     /// Compile the JSON form: a literal, `{"value": true}`, `{"field": [...]}`, `{"key": true}`, `{"device": true}`,
-    /// `{"time": true}`, `{"op": "+", "args": [...]}`, or `{"float": "inf"}` and `{"bytes": [0]}` for what JSON lacks. The short
-    /// form of an operation, `["+", ...]`, takes one level of JSON instead of two.
+    /// `{"time": true}`, `{"labels": true}`, `{"op": "+", "args": [...]}`, or `{"float": "inf"}` and `{"bytes": [0]}` for
+    /// what JSON lacks. The short form of an operation, `["+", ...]`, takes one level of JSON instead of two.
     pub fn compile(form: &Config) -> Result<Self, BuildError> {
         Self::nested(form, 0)
     }
@@ -129,6 +134,7 @@ impl Expr {
             Some(("device", _)) => return Ok(Self::Device),
             Some(("full_key", _)) => return Ok(Self::FullKey),
             Some(("time", _)) => return Ok(Self::Time),
+            Some(("labels", _)) => return Ok(Self::Labels),
             Some(("float", Config::String(text))) => {
                 let float = text.parse().map(|float| Self::Literal(Value::Float(float)));
                 return float.or_else(|_| wrong(&format!("the float {text}")));
@@ -211,7 +217,7 @@ impl Expr {
         match self {
             Self::Literal(value) => Ok(value.clone()),
             Self::Value | Self::Field(_) if matches!(item.value, Value::Gone | Value::Lazy(_)) => {
-                Err("the expression needs a payload that is not here")
+                Err(NO_PAYLOAD)
             }
             Self::Value => Ok(plain(&item.value)),
             Self::Field(path) => match &item.value {
@@ -227,6 +233,9 @@ impl Expr {
             }
             Self::FullKey => Ok(item.key.clone().map_or(Value::None, Value::Str)),
             Self::Time => Ok(Value::Int(item.time)),
+            Self::Labels => Ok(Value::List(
+                item.labels.iter().cloned().map(Value::Str).collect(),
+            )),
             Self::Call(function, args) => match args.as_slice() {
                 [one] => function(&[eval(one)?]),
                 _ => function(&eval_all(args)?),

@@ -69,6 +69,10 @@ impl Operator for Connection {
 
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         let payload = match std::mem::take(&mut item.value) {
+            Value::Event(event, ..) if event.is_lazy() => {
+                item.value = Value::Forwarded(event);
+                Some(Payload::copy(&[]))
+            }
             Value::Event(event, ..) => event.payload.clone(),
             _ => None,
         };
@@ -112,7 +116,10 @@ impl Operator for Connection {
             out.release(&item);
             item.ingest = now;
             item.mark(std::mem::take(&mut self.state.owed));
-            out.side(0, item.made().with(Value::encoded(payload)));
+            if !matches!(item.value, Value::Forwarded(_)) {
+                item.value = Value::encoded(payload);
+            }
+            out.side(0, item.made());
         }
     }
 

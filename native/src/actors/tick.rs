@@ -266,7 +266,7 @@ impl TickBase {
         Ok(ports.map(|port| port.name.clone()).collect())
     }
 
-    /// Return the event of an input, with its envelope.
+    /// Return the event of an input, with its envelope. A lazy payload is fetched when its `value` is read.
     ///
     /// :param port: the input, or its name
     /// :raises `WiringError`: if the actor has no such input, or the input has no event in this tick
@@ -277,10 +277,11 @@ impl TickBase {
             .input(port)
             .and_then(|at| Some((at, slf.borrow().inputs.event(at)?)));
         let (at, event) = found.ok_or_else(|| complaint(&step, "no_input", port))?;
-        Ok(Event::new(
-            event,
-            step.get().inputs[at].route.clone_ref(slf.py()),
-        ))
+        let mut event = Event::new(event, step.get().inputs[at].route.clone_ref(slf.py()));
+        if event.inner.is_lazy() {
+            event.fetcher = Some(step.into_any().unbind());
+        }
+        Ok(event)
     }
 
     fn __getitem__(slf: &Bound<'_, Self>, port: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
@@ -292,8 +293,7 @@ impl TickBase {
             .and_then(|at| Some((at, this.inputs.payload(at)?.clone())));
         drop(this);
         let Some((at, payload)) = found else {
-            Self::event(slf, port)?;
-            return Err(crate::values::gone(slf.py()));
+            return Self::event(slf, port)?.value(slf.py());
         };
         decode(slf.py(), step.get().inputs[at].route.get(), &payload)
     }

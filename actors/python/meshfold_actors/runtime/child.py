@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from meshfold_actors.runtime.shared_memory import Packed, SharedMemory
     from meshfold_actors.tick import Tick
+    from meshfold_core.model.event import Event
     from meshfold_native import TickBase
 
 __all__ = ("serve",)
@@ -92,6 +93,12 @@ class _ChildStep(ActorStep):
     def is_stopping(self) -> bool:
         return bool(self._ask("stopping"))
 
+    def fetch_payload(self, event: Event[Any]) -> bytes:
+        answer: bytes | Exception = self._ask("fetch", event.id)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
     def credit(self, tick: TickBase, output: int, timeout: float) -> int:
         return int(self._ask("credit", output))
 
@@ -117,7 +124,7 @@ class _ChildStep(ActorStep):
             results = self.results.last
         self.memory = memory or self.memory
         self.changed_problems.send(self.pipe)
-        fields = ending.failure, ending.late, ending.timer, ending.is_rejected
+        fields = ending.failure, ending.late, ending.timer, ending.is_rejected, ending.is_unfetched
         self.pipe.send(("ended", *fields, results, memory and memory.save(self.name)))
         return ending.failure is None
 

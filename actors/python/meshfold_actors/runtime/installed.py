@@ -199,6 +199,7 @@ class InstalledActor(Background):
         step.memory = self._began[0]
         step.problems = self._problems
         step.waits = member.run != "inline"
+        step.has_thread = member.run in ("thread", "process")
         step.concurrent = member.concurrency > 1
         if host.changed is not None:
             step.stored = True

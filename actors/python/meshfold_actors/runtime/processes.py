@@ -24,7 +24,7 @@ from meshfold_actors.runtime.safe_path import safe_path
 from meshfold_actors.runtime.shared_memory import Packed, SharedMemory
 from meshfold_actors.runtime.threads import GRACE_S, ThreadWorker, WorkerSlot
 from meshfold_actors.tick import TickOutcome
-from meshfold_core.errors import WiringError, WouldBlock
+from meshfold_core.errors import MeshfoldError, WiringError, WouldBlock
 from meshfold_core.kernel.active_span import TraceContext
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ class _Child:
                 kind, *rest = self._ahead or self._pipe.recv()
                 self._ahead = None
                 if kind == "ended":
-                    return self._take(tick, TickOutcome(*rest[:4]), *rest[4:])
+                    return self._take(tick, TickOutcome(*rest[:5]), *rest[5:])
                 if kind == "problems":
                     self._change_problems(*rest)
                 else:
@@ -146,6 +146,8 @@ class _Child:
     def _answer(self, tick: Tick[Any], kind: str, rest: list[Any], end: float) -> object:
         if kind == "credit":
             return self._step.credit(tick, rest[0], 0) or 0
+        if kind == "fetch":
+            return self._fetch(tick, rest[0])
         if kind != "send":
             return self._step.now() if kind == "now" else self._step.stopping
         try:
@@ -155,6 +157,17 @@ class _Child:
         except WouldBlock:
             return False
         return True
+
+    def _fetch(self, tick: Tick[Any], event_id: str) -> bytes | Exception:
+        """Return the lazy payload of an input, or an error that can be sent to the process."""
+        events = {event.id: event for event in map(tick.event, tick.ports)}
+        if event_id not in events:
+            name = self._step.name
+            return WiringError(f"{name} can fetch only the inputs of its current tick", item=name)
+        try:
+            return self._step.fetch_payload(events[event_id])
+        except Exception as error:  # noqa: BLE001 - the tick raises it
+            return error if isinstance(error, MeshfoldError) else RuntimeError(reason_of(error))
 
     def is_usable(self) -> bool:
         """Whether the process runs, and has the state of the actor. A checkpoint may have replaced that."""

@@ -17,10 +17,10 @@ from meshfold_actors.report import NetworkEvent
 from meshfold_actors.tick import Failed, Tick
 from meshfold_core.errors import QueueFull, WiringError, WouldBlock
 from meshfold_core.kernel.kernel import hooks_of
-from meshfold_core.model.ids import parse_event_id
 from meshfold_core.operators.layers import as_layer, layers_in
 from meshfold_core.operators.stage import Fold
-from meshfold_native import StepBase, fail_step, find_event, in_turn, wall_ns
+from meshfold_core.payloads.background import BackgroundFetches
+from meshfold_native import StepBase, fail_step, in_turn, wall_ns
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -100,12 +100,12 @@ class ActorStep(StepBase, ABC):
         )
 
     def fetch(self, event: Event[Any]) -> Any:
-        """Return the value of an event. Raises the same errors as `Tick.fetch`."""
-        if event.payload_size == 0 and event.payload is None:
-            raise WiringError(
-                f"{self.name} cannot fetch a lazy payload in a process", fix="use a thread", item=self.name
-            )
-        return event.value
+        """Return the value of a lazy input. Called by the engine. Raises the same errors as `Tick.fetch`."""
+        return event.route.decode_value(self.fetch_payload(event))
+
+    @abstractmethod
+    def fetch_payload(self, event: Event[Any]) -> bytes:
+        """Return the payload of a lazy input."""
 
     def output(self, port: Out[Any] | str) -> int:
         """Return the number of an output.
@@ -190,6 +190,10 @@ class LocalStep(ActorStep):
     """A step in the process of its graph."""
 
     stopping = False
+    #: whether its ticks may block, because each has a thread to itself
+    has_thread = False
+    #: those of an actor with a queue whose ticks must not block its consumer
+    fetches: BackgroundFetches | None = None
 
     def __init__(
         self,
@@ -211,16 +215,15 @@ class LocalStep(ActorStep):
     def is_stopping(self) -> bool:
         return self.stopping
 
-    def fetch(self, event: Event[Any]) -> Any:
-        # Connections pass a lazy event on without its reference.
-        graph = cast("Graph", self.graph)
-        while event.payload_size == 0 and event.payload is None and event.payload_reference is None:
-            parents = event.parents
-            parent = find_event(graph, *parse_event_id(parents[0])) if len(parents) == 1 else None
-            if parent is None or parent.route.schema.id != event.route.schema.id:
-                break
-            event = parent
-        return graph.payloads.open(event).value
+    def fetch_payload(self, event: Event[Any]) -> bytes:
+        from meshfold_core.payloads.payloads import fetch_input
+
+        payloads = cast("Graph", self.graph).payloads
+        if self.has_thread or not self.queued or hooks_of(self.graph) is None:
+            return fetch_input(payloads, event)
+        if self.fetches is None:
+            self.fetches = BackgroundFetches(lambda lazy: payloads.open(lazy).data, len(self._names(In)))
+        return self.fetches.get(event)
 
     def send(self, tick: Tick[Any], result: tuple[int, bytes, str | None], timeout: float | None) -> None:
         end = math.inf if timeout is None else time.monotonic() + timeout

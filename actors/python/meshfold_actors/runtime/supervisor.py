@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from msgspec.structs import replace
 
@@ -20,13 +20,16 @@ from meshfold_core.model.failure_policy import (
     Stop,
     chain,
 )
-from meshfold_native import between_turns, in_turn, now_ns
+from meshfold_native import PayloadPending, between_turns, in_turn, now_ns
 
 if TYPE_CHECKING:
     from meshfold_actors.runtime.step import LocalStep
     from meshfold_actors.tick import Tick, TickOutcome
 
 __all__ = ("Supervisor",)
+
+#: The number of ticks whose waits for payloads are remembered.
+WAITING_TICKS_MAX: Final = 1024
 
 
 class Supervisor:
@@ -42,6 +45,8 @@ class Supervisor:
         if hooks is not None and member.spec.on_failure is None:
             policies = chain(DeadLetter() if self._reads_streams else hooks.retry)
         self._escalation = Escalation(policies)
+        #: by tick: the attempts that ended to wait for a payload, which the policy does not count
+        self._waits: dict[str, int] = {}
 
     def settle(self, tick: Tick[Any], ending: TickOutcome | None, error: BaseException | None = None) -> bool:
         """Commit a tick, or handle its failure. Return whether the actor has to restart.
@@ -51,30 +56,58 @@ class Supervisor:
         if ending is None:
             self._step.commit(tick)
             return False
+        if isinstance(error, PayloadPending):
+            self._wait_for_payload(tick)
+            return False
         if error is not None and self._hooks is not None and not ending.is_rejected:
             self._hooks.on_exception(f"the actor {self._step.name}", error)
         if ending.failure is not None:
-            return self.fail(tick, ending.failure, is_rejected=ending.is_rejected)
+            return self.fail(
+                tick, ending.failure, is_rejected=ending.is_rejected, is_unfetched=ending.is_unfetched
+            )
         if ending.late is not None:
             self._step.report_failure(tick, ending.late)
         self._step.commit(tick, ending.timer)
         self._step.changed()
         return False
 
-    def fail(self, tick: Tick[Any], reason: str, *, fatal: bool = False, is_rejected: bool = False) -> bool:
+    def _wait_for_payload(self, tick: Tick[Any]) -> None:
+        step = self._step
+        assert step.fetches is not None and self._hooks is not None
+        self._waits[tick.id] = self._waits.pop(tick.id, 0) + 1
+        if len(self._waits) > WAITING_TICKS_MAX:
+            del self._waits[next(iter(self._waits))]
+        step.reject(tick, "retry", round(step.fetches.next_pause_s() * 1e9))
+        self._hooks.announce_change()
+
+    def fail(
+        self,
+        tick: Tick[Any],
+        reason: str,
+        *,
+        fatal: bool = False,
+        is_rejected: bool = False,
+        is_unfetched: bool = False,
+    ) -> bool:
         """Report a failure and apply the policy. Return whether the actor has to restart.
 
         :param fatal: stop the actor, whatever its policy is
         :param is_rejected: do not retry the tick
+        :param is_unfetched: likewise, because a lazy payload could not be fetched
         """
         step = self._step
+        if step.fetches is not None:
+            step.fetches.clear()
         failure = step.report_failure(tick, reason)
+        attempt = max(1, tick.attempt - self._waits.get(tick.id, 0))
         dead = step.gauges().get("dead", 0) if self._hooks is None else 0
         policy: Policy = Stop()
         pause = 0.0
         if not fatal:
             now = now_ns(step.graph)
-            policy, pause = self._escalation.choose(tick.attempt, dead, now, is_rejected=is_rejected)
+            policy, pause = self._escalation.choose(
+                attempt, dead, now, is_rejected=is_rejected or is_unfetched
+            )
         match policy:
             case Skip():
                 step.reject(tick, "skip")
@@ -91,7 +124,7 @@ class Supervisor:
                 letter = replace(failure, kind="dead_letter")
                 has_port = DEAD_LETTERS in self._member.outputs
                 result = (step.output(DEAD_LETTERS), REPORT.encode(letter), None) if has_port else None
-                self._set_aside(tick, "dead" if policy.capacity else "skip", letter, result)
+                self._set_aside(tick, "dead" if policy.capacity else "skip", letter, result, is_unfetched)
             case Stop():
                 self._set_aside(tick, "stop", replace(failure, kind="stopped"), None)
         step.changed()
@@ -108,6 +141,7 @@ class Supervisor:
         verdict: Literal["dead", "skip", "stop"],
         report: NetworkEvent,
         letter: tuple[int, bytes, None] | None,
+        is_unfetched: bool = False,
     ) -> None:
         """Settle and report atomically, because a reader may redrive immediately and a drain must see it."""
 
@@ -116,8 +150,9 @@ class Supervisor:
                 report_stop(self._step.problems, report.error)
             if verdict == "dead" and self._hooks is not None:
                 events = () if self._reads_streams else tuple(tick.event(port) for port in tick.ports)
+                attempts = max(1, tick.attempt - self._waits.pop(tick.id, 0))
                 self._hooks.failed_ticks.append(
-                    FailedTick(self._step.number, events, report.error, tick.attempt)
+                    FailedTick(self._step.number, events, report.error, attempts, is_unfetched)
                 )
                 self._step.reject(tick, "skip", letter=letter)
             else:

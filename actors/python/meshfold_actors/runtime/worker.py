@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from meshfold_actors.report import NetworkEvent, reason_of
 from meshfold_actors.runtime.supervisor import Supervisor
 from meshfold_core.errors import WiringError
-from meshfold_native import Leases, between_turns, in_turn
+from meshfold_native import Leases, PayloadPending, between_turns, in_turn
 
 if TYPE_CHECKING:
     from meshfold_actors.design.member import Member
@@ -72,7 +72,7 @@ class Worker:
         while more:
             error = self._run_ticks(leases)
             more = self._settle(leases, error)
-            if error is not None and not isinstance(error, Exception):
+            if error is not None and not isinstance(error, Exception | PayloadPending):
                 self._step.control("wake")
                 raise error
 

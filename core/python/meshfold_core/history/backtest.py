@@ -5,11 +5,12 @@ The replay runs in a separate graph, whose clock follows the publish time of eac
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 from collections.abc import Callable, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.errors import WiringError
@@ -20,20 +21,26 @@ from meshfold_core.model.route import Route
 from meshfold_core.operators.actor_waiting import GraphWorkers
 from meshfold_native import declare, push_events
 
+if TYPE_CHECKING:
+    from meshfold_core.payloads.payloads import Payloads
+
 __all__ = ("run_backtest",)
 
 Events = list[Event[Any]]
 
 
 def run_backtest(
-    build: Callable[[Graph], object], inputs: Sequence[tuple[Route[Any], Events]]
+    build: Callable[[Graph], object], inputs: Sequence[tuple[Route[Any], Events]], payloads: Payloads | None
 ) -> dict[Route[Any], Events]:
     """Return the events of each route that the operators write. See `History.through`."""
     require_plain("a history", build)
     arrivals = list(heapq.merge(*(events for _, events in inputs), key=attrgetter("ingest_time")))
     clock = LogClock()
     clock.wall_ns = arrivals[0].ingest_time if arrivals else 0
-    with Graph(name="history", clock=clock, seed=0) as graph:
+    with (
+        Graph(name="history", clock=clock, seed=0) as graph,
+        contextlib.nullcontext() if payloads is None else payloads.including(graph.payloads),
+    ):
         with graph.part("pipeline") as part:
             build(graph)
         for route, _ in inputs:

@@ -28,6 +28,7 @@ from meshfold_core.model.route import Route
 
 if TYPE_CHECKING:
     from meshfold_core.graph import Graph
+    from meshfold_core.payloads.payloads import Payloads
 
 __all__ = ("History",)
 
@@ -49,12 +50,20 @@ class History(Generic[T]):
     [20.0, 21.0]
 
     :param events: the events, in order of arrival
+    :param payloads: opens their lazy payloads in `through`. `Node.history` passes those of its node
     """
 
     def __init__(
-        self, route: Route[T], events: Iterable[Event[T]], gaps: Iterable[Gap] = (), cursor: str | None = None
+        self,
+        route: Route[T],
+        events: Iterable[Event[T]],
+        gaps: Iterable[Gap] = (),
+        cursor: str | None = None,
+        *,
+        payloads: Payloads | None = None,
     ) -> None:
         self.route = route
+        self._payloads = payloads
         #: if this is a page and more events follow, pass it to `Node.history` to get them. Otherwise None
         self.cursor = cursor
         #: what is missing, or may be. Each has `route`, `reason`, `events`, `since` and `until`
@@ -142,15 +151,21 @@ class History(Generic[T]):
         windows close at the end. The clock advances only when all actors are idle, so their execution mode
         does not change the results.
 
+        Lazy payloads are fetched when a function or an actor needs them. That requires the node that returned
+        the history to be running, and blocks, so do not call this in the node's event loop.
+
         :param build: a function that installs operators in an empty graph, as for `Node.pipeline`
         :param others: additional inputs, which are merged in publish order
         :raises WiringError: if no operator reads one of the routes, or one has failed for an event, or if
             an actor stalls as described in `Graph.finish`
         """
         histories = (self, *others)
-        outputs = run_backtest(build, [(history.route, history._arrived) for history in histories])
+        payloads = next(filter(None, (history._payloads for history in histories)), None)
+        outputs = run_backtest(build, [(history.route, history._arrived) for history in histories], payloads)
         gaps = [gap for history in histories for gap in history.gaps]
-        return Outputs({route: History(route, events, gaps) for route, events in outputs.items()})
+        return Outputs(
+            {route: History(route, events, gaps, payloads=payloads) for route, events in outputs.items()}
+        )
 
     def differences(
         self, before: History[Any], *, tolerance: EventDuration = "0s"

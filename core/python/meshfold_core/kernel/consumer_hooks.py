@@ -27,6 +27,8 @@ class FailedTick(NamedTuple):
     events: tuple[Event[Any], ...]
     reason: str
     attempts: int
+    #: whether a lazy payload could not be fetched
+    is_unfetched: bool = False
 
 
 class RemotePort(NamedTuple):
@@ -65,6 +67,9 @@ class ConsumerHooks:
         #: callbacks
         self.raised: dict[str, BaseException | None] = {}
         self.undo: list[Callable[[], object]] = []
+        #: for the current step: returns a lazy payload, and whether that has raised `PayloadPending`
+        self.fetch: Callable[[Event[Any]], bytes] | None = None
+        self.has_pending_payload = False
         #: called in any thread: with the source of an exception,
         #: and when an actor has done something outside of a step
         self.on_exception: Callable[[str, BaseException], object] = _ignore

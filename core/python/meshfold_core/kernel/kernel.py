@@ -57,6 +57,7 @@ from meshfold_native import (
     notes,
     on_timed,
     publish_all,
+    set_fetcher,
     set_note,
 )
 
@@ -113,6 +114,7 @@ class Kernel(GraphBase, Closing):
         self.name = name or "graph"
         self.problems = Problems(self.name)
         on_timed(self, partial(start_alarm, weakref.ref(self)))
+        set_fetcher(self, weakref.ref(self))
         return self
 
     async def apublish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:

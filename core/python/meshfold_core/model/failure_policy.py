@@ -14,7 +14,7 @@ import msgspec
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.durations import DurationField, to_seconds
-from meshfold_core.errors import WiringError
+from meshfold_core.errors import PayloadDamaged, PayloadGone, TransportTimeout, WiringError
 from meshfold_core.model.clocks import SystemClock
 
 __all__ = (
@@ -27,6 +27,7 @@ __all__ = (
     "SleepingClock",
     "Stop",
     "chain",
+    "is_unfetched",
     "plain_retry",
 )
 
@@ -226,3 +227,10 @@ class Escalation:
             return False
         times.append(now)
         return True
+
+
+def is_unfetched(error: BaseException | None) -> bool:
+    """Return whether a lazy payload is gone, or the wait for it has ended. No policy retries that."""
+    if isinstance(error, TransportTimeout):
+        return error.fields.get("because") == "payload"
+    return isinstance(error, PayloadGone | PayloadDamaged)

@@ -65,6 +65,7 @@ _NAMES: Final[dict[str, Any]] = {
     "value": {"value": True},
     "key": {"key": True},
     "event_device": {"device": True},
+    "event_labels": {"labels": True},
     "event_time": {"time": True},
     "inf": {"float": "inf"},
     "nan": {"float": "nan"},
@@ -227,7 +228,7 @@ def unparse(form: Any) -> str:
     if "float" in form:
         return str(form["float"])
     name = str(next(iter(form)))
-    return f"event_{name}" if name in ("device", "time") else name
+    return f"event_{name}" if name in ("device", "labels", "time") else name
 
 
 def _is_name(step: object) -> bool:

@@ -30,6 +30,7 @@ __all__ = (
     "count",
     "device",
     "ema",
+    "event_labels",
     "event_time",
     "expression",
     "field",
@@ -425,6 +426,8 @@ key: Final = Expr({"key": True})
 device: Final = Expr({"device": True})
 #: The event time of the event in ns.
 event_time: Final = Expr({"time": True})
+#: The labels of the event, as a list. `event_labels.contains("motion")` needs no payload.
+event_labels: Final = Expr({"labels": True})
 
 
 def least(a: Operand, b: Operand) -> Expr:

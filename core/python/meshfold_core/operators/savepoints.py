@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from meshfold_core.errors import Rejected
+from meshfold_core.model.failure_policy import is_unfetched
 from meshfold_core.operators.operator import Installed
 from meshfold_core.operators.stage import Fold
 from meshfold_native import begin_step, end_step, notes, step_progress, supervise
@@ -36,7 +37,7 @@ class StepFailure(NamedTuple):
     #: the key and the time of what has failed, if they are known
     result: tuple[str | None, int] | None
     error: BaseException | None
-    #: whether a retry cannot help, because `Rejected` was raised or an expression failed
+    #: whether a retry cannot help, because `Rejected` was raised, or an expression or a fetch failed
     is_final: bool
 
 
@@ -76,7 +77,7 @@ class Savepoints:
         supervise(graph, list(exempt), hooks.announce_change)
 
     def attempt(self, action: Callable[[], object], results: int = 0) -> StepOutcome:
-        """Run a step. If it has failures, call `keep` or `roll_back` next.
+        """Run a step. If it has failures or a pending payload, call `keep` or `roll_back` next.
 
         :param results: how many results may leave their actors
         :raises WiringError: if the state of an operator cannot be saved
@@ -87,7 +88,7 @@ class Savepoints:
             self.stray += self._failures(stray)
         action()
         rows, skipped, sent, last_sender = step_progress(self._graph)
-        if not rows:
+        if not rows and not self._hooks.has_pending_payload:
             self.keep()
         return StepOutcome(self._failures(rows) if rows else [], skipped, sent, last_sender)
 
@@ -98,6 +99,7 @@ class Savepoints:
             error = kept or raised.get(why)
             is_loss = number in self._templates and why not in raised
             is_final = len(rows) <= _EXCEPTIONS_MAX if error is None else isinstance(error, Rejected)
+            is_final |= is_unfetched(error)
             failures.append(
                 StepFailure(number, name, why, is_blamed and not is_loss, result, error, is_final)
             )
@@ -120,4 +122,5 @@ class Savepoints:
     def _end(self, *, keep: bool) -> None:
         self._hooks.undo.clear()
         self._hooks.raised.clear()
+        self._hooks.fetch = None
         end_step(self._graph, keep)

@@ -5,15 +5,12 @@ from __future__ import annotations
 import hashlib
 import threading
 from functools import partial
-from typing import TYPE_CHECKING
 
 from meshfold_core.errors import PayloadDamaged, PayloadGone
 from meshfold_core.payloads.cache import FetchCache
 from meshfold_core.payloads.chunks import INDEX, ChunkIndex, Fetch
 from meshfold_core.payloads.reference import Reference
-
-if TYPE_CHECKING:
-    from meshfold_core.stores.keyspace import Keyspace
+from meshfold_core.payloads.store import PayloadStore
 
 __all__ = ("ChunkCache",)
 
@@ -24,7 +21,7 @@ class ChunkCache:
     Payloads are kept by producer and reference, so that no producer can replace the payload of another one.
     """
 
-    def __init__(self, route: str, max_bytes: int, opens: int, store: Keyspace | None) -> None:
+    def __init__(self, route: str, max_bytes: int, opens: int, store: PayloadStore | None) -> None:
         self._route = route
         self._store = store
         self._opens = threading.Semaphore(opens)
@@ -36,17 +33,6 @@ class ChunkCache:
         """Return a function that fetches like `source`, but through this cache."""
         return partial(self._get, producer, reference, source)
 
-    def stores(self, producer: bytes, reference: str) -> bool:
-        """Return whether the store has the index of a payload."""
-        return self._store is not None and self._store.get(("chunk", producer, reference, INDEX)) is not None
-
-    def evict(self, producer: bytes, reference: str) -> None:
-        """Remove a payload from the store."""
-        self.memory.evict((producer, reference, INDEX))
-        if self._store is not None:
-            for key in list(self._store.keys("chunk", producer, reference)):
-                self._store.delete(key)
-
     def _get(self, producer: bytes, reference: str, source: Fetch, number: int) -> bytes:
         load = partial(self._load, producer, reference, source, number)
         return self.memory.get((producer, reference, number), load)
@@ -57,8 +43,7 @@ class ChunkCache:
             index = ChunkIndex.parse(self._get(producer, reference, source, INDEX), self._route)
             if not 0 <= number < index.count:
                 raise PayloadGone(f"{reference} has no chunk {number}", event="", route=self._route)
-        key = ("chunk", producer, reference, number)
-        stored = None if self._store is None else self._store.get(key)
+        stored = None if self._store is None else self._store.get(producer, reference, number)
         data = self._fetch(source, number) if stored is None else stored
         if not (self._is_index(reference, data) if index is None else index.matches(number, data)):
             with self._counting:
@@ -71,7 +56,10 @@ class ChunkCache:
                 digest=hashlib.sha256(data).digest(),
             )
         if self._store is not None and stored is None:
-            self._store.put(key, data)
+            if number != INDEX:
+                self._store.put(producer, reference, number, data)
+            elif self._store.fits(data):
+                self._store.add(producer, reference, data)
         return data
 
     def _is_index(self, reference: str, data: bytes) -> bool:

@@ -15,7 +15,15 @@ from typing import Final
 
 from meshfold_core.errors import PayloadDamaged
 
-__all__ = ("CHUNK_BYTES", "INDEX", "INDEX_BYTES_MAX", "PAYLOAD_BYTES_MAX", "ChunkIndex", "Fetch")
+__all__ = (
+    "CHUNK_BYTES",
+    "INDEX",
+    "INDEX_BYTES_MAX",
+    "PAYLOAD_BYTES_MAX",
+    "ChunkIndex",
+    "Fetch",
+    "index_bytes",
+)
 
 CHUNK_BYTES: Final = 512 * 1024
 PAYLOAD_BYTES_MAX: Final = 256 * 1024**3
@@ -27,6 +35,11 @@ INDEX: Final = -1
 
 #: Returns the chunk with a number, or the index.
 Fetch = Callable[[int], bytes]
+
+
+def index_bytes(size: int) -> int:
+    """Return the length of the index of a payload with this size."""
+    return _HEAD.size + -(-size // CHUNK_BYTES) * _HASH_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +66,7 @@ class ChunkIndex:
         :raises PayloadDamaged: if it does not have one hash for each chunk
         """
         parsed = cls(int.from_bytes(raw[:8]), raw)
-        if len(raw) != _HEAD.size + parsed.count * _HASH_BYTES:
+        if len(raw) != index_bytes(parsed.size):
             raise PayloadDamaged(
                 f"a payload of {route} has an invalid index", route=route, digest=parsed.root
             )

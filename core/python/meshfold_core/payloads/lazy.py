@@ -9,11 +9,13 @@ is retained. A payload that can no longer be opened raises `PayloadGone`.
 from __future__ import annotations
 
 import hashlib
+import os
 import threading
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack, get_args
 
 from meshfold_core.concurrency.async_functions import require_plain
@@ -24,15 +26,15 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.payloads.cache import SharedFetch
 from meshfold_core.payloads.chunk_cache import ChunkCache
-from meshfold_core.payloads.chunks import INDEX, ChunkIndex, Fetch
+from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, ChunkIndex, Fetch
 from meshfold_core.payloads.reference import Reference
-from meshfold_core.payloads.sources import chunk_of
+from meshfold_core.payloads.sources import chunk_of, chunks_of
+from meshfold_core.payloads.store import PayloadStore
 from meshfold_native import publish_reference, wall_ns
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
     from meshfold_core.model.envelope import Envelope
-    from meshfold_core.stores.keyspace import Keyspace
 
 __all__ = ("LazyPayloadSource", "OpenedPayload", "PayloadDemand", "PayloadPlane", "PayloadPolicy")
 
@@ -44,7 +46,10 @@ SOURCES_MAX: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class LazyPayloadSource:
-    """The source of a payload.
+    """A function that produces a payload on demand.
+
+    A route holds its newest 4,096 sources, with all that their functions refer to. So publish data that is
+    already in memory with `Payloads.publish_value`.
 
     :param open: returns the payload, encoded by the schema of the route.
         Called once for each fetch, on the thread that opens the payload, without locks
@@ -64,42 +69,40 @@ class LazyPayloadSource:
 class PayloadPolicy:
     """How the lazy payloads of a route are stored and fetched.
 
-    :param retention: `inline` keeps fetched payloads in memory. `separate_store` keeps them in `store`.
-        `external_store` reads the source each time. `non_replayable` allows each payload to be opened once
+    :param retention: `inline` keeps fetched payloads in memory. `separate_store` copies all payloads to
+        `store` when they are published or fetched. `external_store` reads the source each time.
+        `non_replayable` allows each payload to be opened once
     :param max_bytes: bytes of whole payloads in memory, and as many of chunks. The oldest are evicted first
     :param opens: the number of parallel fetches
     :param open_bytes: bytes that may be fetched at the same time. A larger payload can be read only by range
-    :param store: the keyspace for `separate_store`
+    :param store: the folder for `separate_store` and `Payloads.publish_value`, which one process may use at a
+        time. By default it is in the node's state directory, or temporary for a graph without a node
+    :param store_bytes: bytes of the route's payloads in that folder. The oldest are evicted first
     :param timeout: seconds that a fetch from another node may make no progress
-    :raises WiringError: for an unknown retention, a limit out of range,
-        or a store that is missing or not used
+    :raises WiringError: for an unknown retention, or a limit out of range
     """
 
     retention: PayloadRetention = "inline"
     max_bytes: int = 64 * 1024 * 1024
     opens: int = 4
     open_bytes: int = 256 * 1024 * 1024
-    store: Keyspace | None = None
+    store: os.PathLike[str] | str | None = None
+    store_bytes: int = 1024**3
     timeout: Duration = 30.0
 
     def __post_init__(self) -> None:
         fields_to_seconds(self, "timeout")
         check_choice("retention", self.retention, get_args(PayloadRetention))
-        if (self.retention == "separate_store") != (self.store is not None):
-            raise WiringError(
-                "the retention separate_store needs a store, and the others have none",
-                fix="pass both or neither",
-                item="store",
-            )
         if (
             self.opens < 1
             or self.open_bytes < 1
+            or self.store_bytes < 1
             or self.max_bytes < 0
             or not to_seconds(self.timeout, "timeout") > 0
         ):
             raise WiringError(
                 "a limit of the payload policy is too small",
-                fix="use at least 1 for opens and open_bytes, at least 0 for max_bytes,"
+                fix="use at least 1 for opens, open_bytes and store_bytes, at least 0 for max_bytes,"
                 " and a timeout above 0",
                 item="opens",
             )
@@ -119,6 +122,7 @@ class PayloadDemand:
     :param waits: calls that had to wait for other fetches
     :param gone: calls that raised PayloadGone
     :param damaged: fetches that raised PayloadDamaged
+    :param stored_bytes: bytes in the store. 0 until this process has used it
     """
 
     route: str
@@ -133,6 +137,7 @@ class PayloadDemand:
     waits: int
     gone: int
     damaged: int
+    stored_bytes: int
 
 
 class OpenedPayload(Generic[T]):
@@ -164,14 +169,24 @@ class _Entry:
 
 
 class PayloadPlane:
-    """The lazy payloads of one route."""
+    """The lazy payloads of one route.
 
-    def __init__(self, r: Route[Any], policy: PayloadPolicy) -> None:
+    :param folder: returns the folder of the stores, for a policy that names none
+    """
+
+    def __init__(self, r: Route[Any], policy: PayloadPolicy, folder: Callable[[], Path]) -> None:
         self.route = r
         self.policy = policy
         self._changed = threading.Condition()
         self._entries: OrderedDict[str, _Entry | Fetch] = OrderedDict()
-        self.cache = ChunkCache(r.text, policy.max_bytes, policy.opens, policy.store)
+        self._store = PayloadStore(
+            r.text, lambda: Path(policy.store or folder()) / r.tag.hex(), policy.store_bytes
+        )
+        #: whether all payloads are copied to the store
+        self.stores_all = policy.retention == "separate_store"
+        self.cache = ChunkCache(
+            r.text, policy.max_bytes, policy.opens, self._store if self.stores_all else None
+        )
         self._kept: OrderedDict[str, bytes] = OrderedDict()
         self._kept_bytes = 0
         self._open = 0
@@ -182,6 +197,10 @@ class PayloadPlane:
     def publish(self, graph: Kernel, source: LazyPayloadSource, **envelope: Unpack[Envelope]) -> Event[Any]:
         """Publish an event with a lazy payload; see `Payloads.publish`."""
         self.check_size(source.logical_length_bytes or 0)
+        if self.stores_all:
+            return self.publish_bytes(
+                graph, self._read("from a function", _Entry(source, source.digest)), envelope
+            )
         return self._publish(graph, self._reference(graph, ""), _Entry(source, source.digest), envelope)
 
     def check_size(self, size: int) -> None:
@@ -192,6 +211,19 @@ class PayloadPlane:
         fix = "raise open_bytes in the payload policy, or use publish_file and reader"
         check_size(f"a payload on {self.route.text}", size, self.policy.open_bytes, fix, self.route.text)
 
+    def publish_bytes(self, graph: Kernel, data: bytes, envelope: Envelope) -> Event[Any]:
+        """Write a payload to the store, and publish its event; see `Payloads.publish_value`."""
+        self.check_size(len(data))
+        if self.route.shreddable and not self.stores_all:
+            raise WiringError(
+                f"{self.route.text} is shreddable, but the payload store is not encrypted",
+                fix="publish the value itself, or accept that with the retention separate_store",
+                item=self.route.text,
+            )
+        index = ChunkIndex.of(chunks_of(data), os.urandom(16))
+        reference = self._chunked_reference(graph, index.root.hex())
+        return self._publish_stored(graph, reference, index, (data,), envelope)
+
     def publish_chunks(
         self, graph: Kernel, source: Fetch, root: str, envelope: Envelope, *, copy: bool = False
     ) -> Event[Any]:
@@ -200,21 +232,35 @@ class PayloadPlane:
         :param copy: copy the chunks to the store first
         :raises WiringError: if the retention is `non_replayable`
         """
+        reference = self._chunked_reference(graph, root)
+        if not copy:
+            return self._publish(
+                graph, reference, self.cache.verified(graph.producer, reference, source), envelope
+            )
+        # The route's own cache would write the chunks to the store one by one.
+        cache = ChunkCache(self.route.text, INDEX_BYTES_MAX + CHUNK_BYTES, 1, None)
+        fetch = cache.verified(graph.producer, reference, source)
+        index = ChunkIndex.parse(fetch(INDEX), self.route.text)
+        return self._publish_stored(graph, reference, index, map(fetch, range(index.count)), envelope)
+
+    def _publish_stored(
+        self, graph: Kernel, reference: str, index: ChunkIndex, chunks: Iterable[bytes], envelope: Envelope
+    ) -> Event[Any]:
+        self._store.add(graph.producer, reference, index.raw, chunks)
+        try:
+            return publish_reference(graph, self.route, reference, **envelope)
+        except BaseException:
+            self._store.evict(graph.producer, reference)
+            raise
+
+    def _chunked_reference(self, graph: Kernel, root: str) -> str:
         if self.policy.retention == "non_replayable":
             raise WiringError(
                 f"payloads of {self.route.text} are opened only once, so they cannot be read by range",
                 fix="use another retention",
                 item=self.route.text,
             )
-        reference = self._reference(graph, root)
-        fetch = self.cache.verified(graph.producer, reference, source)
-        try:
-            for number in range(ChunkIndex.parse(fetch(INDEX), self.route.text).count if copy else 0):
-                fetch(number)
-            return self._publish(graph, reference, fetch, envelope)
-        except BaseException:
-            self.cache.evict(graph.producer, reference)
-            raise
+        return self._reference(graph, root)
 
     def _reference(self, graph: Kernel, root: str) -> str:
         now_ms = max(0, wall_ns(graph) // 1_000_000)
@@ -244,13 +290,12 @@ class PayloadPlane:
         self.cache.memory.evict(reference)
         self._kept_bytes -= len(self._kept.pop(reference, b""))
 
-    def evict(self, event: Event[Any]) -> None:
+    def evict(self, producer: bytes, reference: str) -> None:
         """Remove a payload; see `Payloads.evict`."""
         with self._changed:
-            self._drop(event.payload_reference or "")
-        if self.policy.store is not None and event.payload_reference is not None:
-            self.policy.store.delete(("payload", event.payload_reference))
-        self.cache.evict(event.producer, event.payload_reference or "")
+            self._drop(reference)
+        self.cache.memory.evict((producer, reference, INDEX))
+        self._store.evict(producer, reference)
 
     def is_whole(self, reference: str) -> bool:
         """Return whether a payload has a source here that returns all of it at once."""
@@ -266,12 +311,14 @@ class PayloadPlane:
             return partial(self._chunk_of_whole, reference)
         if entry is not None:
             return entry
-        if not self.cache.stores(producer, reference):
+        if not self._store.has(producer, reference):
             raise self._gone(reference)
-        return self.cache.verified(producer, reference, partial(self._missing, reference))
+        return self.cache.verified(producer, reference, partial(self._stored_chunk, producer, reference))
 
-    def _missing(self, reference: str, number: int) -> bytes:
-        raise self._gone(reference)
+    def _stored_chunk(self, producer: bytes, reference: str, number: int) -> bytes:
+        if (chunk := self._store.get(producer, reference, number)) is None:
+            raise self._gone(reference)
+        return chunk
 
     def _chunk_of_whole(self, reference: str, number: int) -> bytes:
         if number == INDEX and self.policy.retention == "non_replayable":
@@ -313,7 +360,7 @@ class PayloadPlane:
         self._count["gone"] += 1
         return PayloadGone(
             f"the payload of {event} on {self.route.text} is no longer available",
-            fix="open payloads earlier, or change the retention with graph.payloads.configure",
+            fix="open payloads earlier, or publish them with publish_value and enough store_bytes",
             event=event,
             route=self.route.text,
         )
@@ -353,15 +400,11 @@ class PayloadPlane:
         fetch.done.set()
 
     def _read(self, reference: str, entry: _Entry) -> bytes:
-        store = self.policy.store
-        data = None if store is None else store.get(("payload", reference))
-        fresh = data is None
-        if data is None:
-            data = entry.source.open()
+        data = entry.source.open()
         digest = hashlib.sha256(data).digest()
         with self._changed:
-            self._count["fetches" if fresh else "hits"] += 1
-            self._count["bytes"] += len(data) if fresh else 0
+            self._count["fetches"] += 1
+            self._count["bytes"] += len(data)
             if entry.digest is not None and entry.digest != digest:
                 self._count["damaged"] += 1
                 raise PayloadDamaged(
@@ -373,8 +416,6 @@ class PayloadPlane:
                 )
             # Later fetches must return the same bytes.
             entry.digest = digest
-        if store is not None and fresh:
-            store.put(("payload", reference), data)
         return data
 
     def _keep(self, reference: str, data: bytes) -> None:
@@ -406,4 +447,5 @@ class PayloadPlane:
                 c["waits"],
                 c["gone"],
                 c["damaged"] + chunks.damaged,
+                self._store.size_bytes,
             )

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
+import tempfile
+import threading
+import weakref
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, cast
 
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import PayloadGone, WiringError
+from meshfold_core.kernel.kernel import hooks_of
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, require_same_schema
 from meshfold_core.payloads.chunks import Fetch
@@ -22,16 +27,17 @@ from meshfold_core.payloads.lazy import (
     PayloadPlane,
     PayloadPolicy,
 )
+from meshfold_core.payloads.location import PayloadLocation
 from meshfold_core.payloads.reader import PayloadReader
 from meshfold_core.payloads.reference import Reference
 from meshfold_core.payloads.sources import FileSource, chunk_of
-from meshfold_native import forwarded_from
+from meshfold_native import forwarded_reference, in_turn, route_of
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
     from meshfold_core.model.envelope import Envelope
 
-__all__ = ("PayloadState", "Payloads", "RemotePayloads")
+__all__ = ("PayloadState", "Payloads", "RemotePayloads", "fetch_input")
 
 T = TypeVar("T")
 
@@ -39,8 +45,8 @@ T = TypeVar("T")
 class RemotePayloads(Protocol):
     """Fetches the payloads of other producers."""
 
-    def source(self, event: Event[Any], timeout_s: float) -> Fetch:
-        """Return a function that waits for a chunk of the event's payload. The caller verifies the chunk."""
+    def source(self, location: PayloadLocation, timeout_s: float) -> Fetch:
+        """Return a function that waits for a chunk of a payload. The caller verifies the chunk."""
         ...
 
     def check_thread(self) -> None:
@@ -51,16 +57,29 @@ class RemotePayloads(Protocol):
         ...
 
 
-@dataclass(slots=True)
+@dataclass
 class PayloadState:
     """What a graph stores about its lazy payloads."""
 
     planes: dict[Route[Any], PayloadPlane] = field(default_factory=dict[Route[Any], PayloadPlane])
     remote: RemotePayloads | None = None
-    #: the graphs of the node's pipelines, with their outputs
+    #: the folder of the stores
+    folder: Path | None = None
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    #: for the graph of a pipeline or a replay: the payloads of the graph that includes it
+    host: Payloads | None = None
+    #: the included graphs, with their outputs
     pipelines: list[tuple[Kernel, Sequence[Route[Any]]]] = field(
         default_factory=list["tuple[Kernel, Sequence[Route[Any]]]"]
     )
+
+    def store_folder(self) -> Path:
+        """Return the folder of the stores. By default it is temporary, and deleted with the graph."""
+        with self.lock:
+            if self.folder is None:
+                self.folder = Path(tempfile.mkdtemp(prefix="meshfold-payloads-"))
+                weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
+            return self.folder
 
 
 class Payloads:
@@ -74,7 +93,9 @@ class Payloads:
     def configure(self, r: Route[Any], policy: PayloadPolicy) -> None:
         """Set how the lazy payloads of a route are stored.
 
-        By default they stay in memory after the first fetch, up to 64 MiB.
+        By default they stay in memory after the first fetch, up to 64 MiB. The policy of a route with
+        placeholders applies to each route that matches it. The policies of a node's graph also apply in its
+        pipelines and replays.
 
         :raises WiringError: if the route has already been configured, or a lazy payload has already been
             published or opened on it
@@ -83,16 +104,34 @@ class Payloads:
             raise WiringError(
                 f"{r.text} has payloads already", fix="configure it before the first publish", item=r.text
             )
-        self._planes[r] = PayloadPlane(r, policy)
+        self._planes[r] = PayloadPlane(r, policy, self._root._state.store_folder)
 
     def publish(self, r: Route[T], source: LazyPayloadSource, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish an event whose payload is fetched only when a reader opens it.
 
         The event's `value` raises PayloadGone, because the payload is not in the event. Use `open` to get it.
 
+        With the retention `separate_store`, the source is read at once, and the call works like
+        `publish_value`.
+
         :raises TooLarge: if the size of the source is above the limit of the policy
         """
         return cast("Event[T]", self._plane(r).publish(self._graph, source, **envelope))
+
+    def publish_value(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+        """Write a value to the route's payload store, and publish an event with a lazy payload for it.
+
+        The value is on disk, unencrypted, before the event is published, and a node serves it after a
+        restart, too. The call blocks for that write. The store holds `store_bytes` of the policy, 1 GiB by
+        default, and evicts the oldest payloads first.
+
+        :raises EncodeError: if the value does not match the schema
+        :raises TooLarge: if it is larger than `open_bytes` or `store_bytes` of the policy
+        :raises StoreUnavailable: if it cannot be written; nothing was published
+        :raises WiringError: if the retention is `non_replayable`, or if the route is shreddable and the
+            retention is not `separate_store`
+        """
+        return self._plane(r).publish_bytes(self._graph, r.encode_value(value), envelope)
 
     def publish_file(self, r: Route[T], path: PathLike[str] | str, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish an event whose payload is a file. Readers fetch the ranges that they read.
@@ -102,14 +141,14 @@ class Payloads:
         after a restart, too.
 
         :raises PayloadGone: if the file cannot be read
-        :raises TooLarge: if it has more than 256 GiB
+        :raises TooLarge: if it has more than 256 GiB, or is to be copied and exceeds `store_bytes`
         :raises StoreUnavailable: if it cannot be copied; nothing was published
         :raises WiringError: if the retention is `non_replayable`
         """
         plane = self._plane(r)
         source = FileSource(Path(path), r.text)
-        copy = plane.policy.store is not None
-        return plane.publish_chunks(self._graph, source, source.index.root.hex(), envelope, copy=copy)
+        root = source.index.root.hex()
+        return plane.publish_chunks(self._graph, source, root, envelope, copy=plane.stores_all)
 
     def forward(self, event: Event[T], sink: Route[T]) -> Event[T]:
         """Publish the payload of an event on another route, without fetching it.
@@ -134,7 +173,7 @@ class Payloads:
         if event.payload is not None:
             return self._graph.publish(sink, event.value, **envelope)
         source = self._source(event)
-        root = Reference.parse(event.payload_reference or "").root
+        root = Reference.parse(PayloadLocation.of(event).reference).root
         return self._plane(sink).publish_chunks(self._graph, source, root, envelope)
 
     def open(self, event: Event[T] | Route[T], *, wait: bool = True) -> OpenedPayload[T]:
@@ -153,14 +192,10 @@ class Payloads:
         carrier = self._event(event)
         if carrier.payload is not None:
             return OpenedPayload(carrier, carrier.payload)
-        if (
-            source := self._forwarded_from(carrier.route, carrier.payload_reference, carrier.producer)
-        ) is not None:
-            return OpenedPayload(carrier, self.open(source, wait=wait).data)
-        plane = self._plane(carrier.route)
-        reference = carrier.payload_reference or ""
-        if carrier.producer == self._graph.producer and plane.is_whole(reference):
-            return OpenedPayload(carrier, plane.open(reference, carrier.id, wait))
+        location = self._locate(carrier)
+        plane = self._plane(location.route)
+        if self._own_graph(location.producer) is not None and plane.is_whole(location.reference):
+            return OpenedPayload(carrier, plane.open(location.reference, carrier.id, wait))
         with self.reader(carrier) as reader:
             plane.check_size(reader.size)
             return OpenedPayload(carrier, reader.readall())
@@ -178,29 +213,35 @@ class Payloads:
         :raises WiringError: if waiting for that node would block the event loop of this one
         """
         carrier = self._event(event)
-        return PayloadReader(
-            self._source(carrier), carrier.route.text, self._plane(carrier.route).policy.opens
-        )
+        opens = self._plane(self._locate(carrier).route).policy.opens
+        return PayloadReader(self._source(carrier), carrier.route.text, opens)
 
     def chunks(self, r: Route[Any], reference: str) -> Fetch:
         """Return the chunks of a payload that this graph published. A node uses this to serve other nodes.
 
         :raises PayloadGone: if the payload is not available on this route
         """
+        # The origin that a caller names proves nothing.
+        reference = reference.partition("@")[0]
         if Reference.parse(reference).route_tag != r.tag.hex():
             raise PayloadGone(f"{reference} is not a payload of {r.text}", event="", route=r.text)
-        if (source := self._forwarded_from(r, reference)) is not None:
-            return self._source(source)
-        return self._plane(r).chunks(self._graph.producer, reference)
+        pipelines = (graph for graph, outputs in tuple(self._state.pipelines) if r in outputs)
+        graphs = (graph for graph in pipelines if forwarded_reference(graph, r, reference))
+        producer = next(graphs, self._graph).producer
+        return self._chunks_at(self._follow(PayloadLocation(r, producer, reference)))
 
     @contextlib.contextmanager
-    def including(self, graph: Kernel, outputs: Sequence[Route[Any]]) -> Generator[None]:
-        """Also serve the payloads that another graph forwards. A node does this for its pipelines."""
-        self._state.pipelines.append(entry := (graph, outputs))
+    def including(self, other: Payloads, outputs: Sequence[Route[Any]] = ()) -> Generator[None]:
+        """Let another graph open all payloads that this one can, and serve those that it forwards to its
+        outputs. A node does this for its pipelines and replays.
+        """
+        root = self._root
+        other._state.host = root
+        root._state.pipelines.append(entry := (other._graph, outputs))
         try:
             yield
         finally:
-            self._state.pipelines.remove(entry)
+            root._state.pipelines.remove(entry)
 
     def included_route(self, address: str) -> Route[Any] | None:
         """Return the output with this address among those that were passed to `including`, or None."""
@@ -208,31 +249,50 @@ class Payloads:
             (r for _, outputs in self._state.pipelines for r in outputs if r.address == address), None
         )
 
-    def _forwarded_from(
-        self, r: Route[Any], reference: str | None, producer: bytes | None = None
-    ) -> Event[Any] | None:
-        """Return the event with which a payload entered the operators that have forwarded it."""
-        for graph in (
-            self._graph,
-            *(graph for graph, outputs in tuple(self._state.pipelines) if r in outputs),
-        ):
-            source = forwarded_from(graph, r, reference or "") if producer in (None, graph.producer) else None
-            while source is not None:
-                is_own = source.producer == graph.producer
-                earlier = (
-                    forwarded_from(graph, source.route, source.payload_reference or "") if is_own else None
-                )
-                if earlier is None:
-                    return source
-                source = earlier
-        return None
-
-    def use_remote(self, remote: RemotePayloads | None) -> None:
+    def use_remote(self, remote: RemotePayloads) -> None:
         """Set how the payloads of other producers are fetched. A node does this for its graph."""
         self._state.remote = remote
 
+    def use_folder(self, folder: Path) -> None:
+        """Set the folder of the stores whose policies name none. A node does this for its graph."""
+        self._state.folder = folder
+
+    @property
+    def _root(self) -> Payloads:
+        return self._state.host or self
+
+    def _own_graph(self, producer: bytes) -> Kernel | None:
+        """Return the graph with this producer among this one, its host, and those that the host includes."""
+        root = self._root
+        graphs = (self._graph, root._graph, *(graph for graph, _ in tuple(root._state.pipelines)))
+        return next((graph for graph in graphs if graph.producer == producer), None)
+
+    def _is_remote(self, event: Event[Any]) -> bool:
+        """Return whether this is the graph of a node, and another node has the payload."""
+        return self._state.remote is not None and self._own_graph(self._locate(event).producer) is None
+
+    def _locate(self, event: Event[Any]) -> PayloadLocation:
+        return self._follow(PayloadLocation.of(event))
+
+    def _follow(self, location: PayloadLocation) -> PayloadLocation:
+        """Return where a payload entered the operators of this node that have forwarded it."""
+        while (graph := self._own_graph(location.producer)) is not None:
+            whole = "" if location.origin else forwarded_reference(graph, location.route, location.reference)
+            if whole is None:
+                break
+            location = location._replace(origin=location.origin or whole.partition("@")[2]).at_origin()
+            location = location._replace(route=route_of(graph, location.route.tag) or location.route)
+        return location
+
     def _plane(self, r: Route[Any]) -> PayloadPlane:
-        return self._planes.get(r) or self._planes.setdefault(r, PayloadPlane(r, PayloadPolicy()))
+        if (plane := self._planes.get(r)) is not None:
+            return plane
+        patterns = (known for known in tuple(self._planes.values()) if known.route.placeholders)
+        policy = next((known.policy for known in patterns if known.route.addr.covers(r.addr)), None)
+        if policy is None and self._state.host is not None:
+            return self._state.host._plane(r)
+        plane = PayloadPlane(r, policy or PayloadPolicy(), self._root._state.store_folder)
+        return self._planes.setdefault(r, plane)
 
     def _event(self, event: Event[T] | Route[T]) -> Event[T]:
         if not isinstance(event, Route):
@@ -243,29 +303,30 @@ class Payloads:
         return newest
 
     def _source(self, event: Event[Any]) -> Fetch:
-        reference = event.payload_reference
-        remote = self._state.remote
         if event.payload is not None:
             return partial(chunk_of, event.payload)
-        if (source := self._forwarded_from(event.route, reference, event.producer)) is not None:
-            return self._source(source)
-        if reference is not None and event.producer == self._graph.producer:
-            try:
-                return self.chunks(event.route, reference)
-            except PayloadGone as error:
-                what = error.what.replace(reference, event.id)
-                raise PayloadGone(what, fix=error.fix, event=event.id, route=event.route.text) from None
-        if reference is None or remote is None:
+        location = self._locate(event)
+        try:
+            return self._chunks_at(location)
+        except PayloadGone as error:
+            what = error.what.replace(location.reference or event.id, event.id)
+            raise PayloadGone(what, fix=error.fix, event=event.id, route=event.route.text) from None
+
+    def _chunks_at(self, location: PayloadLocation) -> Fetch:
+        r, producer, reference, _ = location
+        plane = self._plane(r)
+        if reference and self._own_graph(producer) is not None:
+            return plane.chunks(producer, reference)
+        remote = self._root._state.remote
+        if not reference or remote is None:
             raise PayloadGone(
-                f"the payload of {event.id} on {event.route.text} is not in this graph",
+                f"the payload of {reference or 'an event'} on {r.text} is not in this graph",
                 fix="open it in the graph that published it, or on a node with a grant for PAYLOAD_OPEN",
-                event=event.id,
-                route=event.route.text,
+                event="",
+                route=r.text,
             )
-        plane = self._plane(event.route)
-        cached = plane.cache.verified(
-            event.producer, reference, remote.source(event, to_seconds(plane.policy.timeout, "timeout"))
-        )
+        timeout_s = to_seconds(plane.policy.timeout, "timeout")
+        cached = plane.cache.verified(producer, reference, remote.source(location, timeout_s))
 
         def fetch(number: int) -> bytes:
             # Before the cache, in which this thread might wait for the fetch of another one.
@@ -285,10 +346,29 @@ class Payloads:
 
     def evict(self, event: Event[Any]) -> None:
         """Remove a lazy payload. Its event stays. Idempotent."""
-        plane = self._planes.get(event.route)
-        if plane is not None:
-            plane.evict(event)
+        if event.payload_reference is not None:
+            self._plane(event.route).evict(event.producer, PayloadLocation.of(event).reference)
 
     def demand(self) -> list[PayloadDemand]:
         """Return the counters of lazy payloads, one entry for each route."""
         return [plane.demand() for plane in self._planes.values()]
+
+
+def fetch_input(payloads: Payloads, event: Event[Any]) -> bytes:
+    """Return the payload that a function or a tick in a graph needs. It raises the errors of `Payloads.open`.
+
+    :raises PayloadPending: in a step of a pipeline, until the payload has been fetched
+    :raises WiringError: in a turn of a node's own graph, if another node has the payload
+    """
+    graph = payloads._graph  # pyright: ignore[reportPrivateUsage] # this function is not part of the interface
+    if in_turn(graph):
+        if (hooks := hooks_of(graph)) is not None and (fetch := hooks.fetch) is not None:
+            return fetch(event)
+        if payloads._is_remote(event):  # pyright: ignore[reportPrivateUsage] # as above
+            # The node's event loop may wait for this turn, and then could not receive the payload.
+            raise WiringError(
+                f"fetching the payload of {event.id} from another node would block this node's graph",
+                fix="use node.pipeline, or an actor that runs in a thread",
+                item="payload",
+            )
+    return payloads.open(event).data

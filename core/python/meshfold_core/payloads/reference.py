@@ -33,7 +33,7 @@ class Reference(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Reference:
-        """Parse `event.payload_reference`.
+        """Parse `PayloadLocation.reference`.
 
         :raises PayloadGone: if the text is not a reference
         """

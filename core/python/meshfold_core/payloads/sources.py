@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from meshfold_core.errors import PayloadGone
 from meshfold_core.model.arguments import check_size
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, PAYLOAD_BYTES_MAX, ChunkIndex
 
-__all__ = ("FileSource", "chunk_of")
+__all__ = ("FileSource", "chunk_of", "chunks_of")
 
 
 class FileSource:
@@ -57,5 +58,10 @@ def chunk_of(data: bytes, number: int) -> bytes:
     """Return a chunk, or the index, of a payload in memory."""
     if number != INDEX:
         return data[number * CHUNK_BYTES : (number + 1) * CHUNK_BYTES]
+    return ChunkIndex.of(chunks_of(data)).raw
+
+
+def chunks_of(data: bytes) -> Iterator[memoryview]:
+    """Iterate over the chunks of a payload in memory."""
     view = memoryview(data)
-    return ChunkIndex.of(view[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)).raw
+    return (view[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))

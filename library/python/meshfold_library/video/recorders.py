@@ -190,7 +190,7 @@ class Clip(_Recorder):
         # A trigger may come as much later than its frame as the clip is long.
         oldest = time_of(event) - (2 * self.config.before + self.config.after) * 1e9
         while len(recent) > 1 and (
-            time_of(recent[0]) < oldest or len(recent) * event.payload_size > self.config.bytes_max
+            time_of(recent[0]) < oldest or len(recent) * event.value.pixels.nbytes > self.config.bytes_max
         ):
             self._evicted[event.full_key] = time_of(recent.popleft())
 
