@@ -25,12 +25,12 @@ from meshfold.core.errors import (
     TransportTimeout,
     WiringError,
 )
-from meshfold.core.stores import Keyspace
 from meshfold.mesh import Node
 from meshfold.security import Capability, Caveat, CaveatKind
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX
 from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
+from meshfold_core.payloads.location import PayloadLocation
 from meshfold_core.payloads.sources import chunk_of
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
@@ -145,24 +145,23 @@ async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path
 
 
 async def test_a_transfer_continues_after_the_owner_restarts(mesh: LocalMesh, file: Path) -> None:
-    with Keyspace(file.with_name("store")) as store:
-        async with mesh.node("hub") as hub:
-            async with mesh.node("edge") as edge:
-                edge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store", store=store))
-                edge.graph.payloads.publish_file(SCANS, file)
-                event = await arrived(edge, hub, SCANS)
-                assert await asyncio.to_thread(read, hub, event, 0, 4) == DATA[:4]
-            async with mesh.node("far") as far:
-                far.graph.payloads.configure(SCANS, PayloadPolicy(timeout=0.1))
-                with pytest.raises(TransportTimeout):
-                    await far.graph.payloads.aopen(event)
-            opening = asyncio.create_task(hub.graph.payloads.aopen(event))
-            edge = mesh.node("edge")
-            edge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store", store=store))
-            async with edge:
-                edge.share(SCANS)
-                assert (await opening).data == DATA
-            assert hub.graph.payloads.demand()[0].fetched_bytes == len(DATA)
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            edge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store"))
+            edge.graph.payloads.publish_file(SCANS, file)
+            event = await arrived(edge, hub, SCANS)
+            assert await asyncio.to_thread(read, hub, event, 0, 4) == DATA[:4]
+        async with mesh.node("far") as far:
+            far.graph.payloads.configure(SCANS, PayloadPolicy(timeout=0.1))
+            with pytest.raises(TransportTimeout):
+                await far.graph.payloads.aopen(event)
+        opening = asyncio.create_task(hub.graph.payloads.aopen(event))
+        edge = mesh.node("edge")
+        edge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store"))
+        async with edge:
+            edge.share(SCANS)
+            assert (await opening).data == DATA
+        assert hub.graph.payloads.demand()[0].fetched_bytes == len(DATA)
 
 
 async def test_other_bytes_than_the_published_ones_are_refused(mesh: LocalMesh, file: Path) -> None:
@@ -327,9 +326,9 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         query = ChunkQuery(r.address, event.payload_reference or "", 1, 0)
         async with mesh.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied):
-                await parts_of(outsider).store.routes.payloads.fetch(event, query, WAIT_S)
+                await parts_of(outsider).store.routes.payloads.fetch(PayloadLocation.of(event), query, WAIT_S)
         await operator.admin.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)
         with pytest.raises(PayloadGone, match="shredded"):
-            await parts_of(hub).store.routes.payloads.fetch(event, query, WAIT_S)
+            await parts_of(hub).store.routes.payloads.fetch(PayloadLocation.of(event), query, WAIT_S)
         await operator.admin.query(DURABLE_PURGE, PurgeRequest(r.address), node="hub", timeout=WAIT_S)
         assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).size_bytes < CHUNK_BYTES

@@ -49,6 +49,8 @@ OVERHEAD_BYTES: Final = 2 * REASON_CHARS_MAX + 256
 #: Characters of a value that are shown.
 VALUE_CHARS_MAX: Final = 2000
 _PART: Final = "dead letters"
+#: The id of the dead letter that counts the skipped events whose payloads could not be fetched.
+_UNFETCHED: Final = "unfetched-payloads"
 _PAYLOAD_SIZE: Final = attrgetter("payload_size")
 
 
@@ -258,11 +260,18 @@ class DeadLetters:
         group: str = "",
         is_shared: bool = False,
         is_invalid: bool = False,
+        is_unfetched: bool = False,
     ) -> None:
         """Add a dead letter for an event, with the description of its schema.
 
         :param is_invalid: charge its producer. Ask `admits_invalid` first
+        :param is_unfetched: its lazy payload could not be fetched. Once the store is half full, such events
+            share one dead letter, so that a producer that is offline does not pause the task
         """
+        is_half_full = 2 * self._failed >= DEAD_MAX or 2 * self._failed_bytes >= self._bytes_max
+        if is_unfetched and is_half_full and event.id not in self._by_id:
+            self._skip_unfetched(event, reason)
+            return
         producer = self._shares.party_of(event.producer, event.route.addr) if is_invalid else ""
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
         self.on_event(event, attempts)
@@ -274,6 +283,14 @@ class DeadLetters:
             ),
             description,
         )
+
+    def _skip_unfetched(self, event: Event[Any], reason: str) -> None:
+        earlier = sum(letter.events for letter in self.find([_UNFETCHED]))
+        summary = (
+            "events without their payloads were skipped, and cannot be redriven: seek the consumer to read"
+            f" them again. The last was {event.id}: {reason}"
+        )
+        self.add_without_event(_UNFETCHED, event.route, summary, events=earlier + 1)
 
     def add_without_event(
         self, letter_id: str, route: Route[Any], reason: str, *, events: int = 1, attempts: int = 0
@@ -386,7 +403,7 @@ class DeadLetters:
         if (event := self.event_of(letter)) is None:
             return "(it has no event that could be delivered again)"
         if (payload := event.payload) is None:
-            return "(its payload was not kept)"
+            return "(its payload is lazy)" if event.payload_reference else "(its payload was not kept)"
         try:
             return repr(Schema.from_description(self.description_of(letter)).decode(payload))[
                 :VALUE_CHARS_MAX

@@ -21,11 +21,11 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from meshfold_core.concurrency.contexts import run_in_context
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.concurrency.tasks import wait_for_event
-from meshfold_core.errors import Rejected
+from meshfold_core.errors import PayloadGone, Rejected
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
-from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.failure_policy import Retry, is_unfetched
 from meshfold_mesh.base.shutdown import Shutdown
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.call_threads import CallThreads
@@ -231,7 +231,10 @@ class HandlerCalls(Generic[T]):
         spec = self._spec
         try:
             events = [waiting.event for waiting in taken]
-            items = events if spec.takes_events else [event.value for event in events]
+            try:
+                items = events if spec.takes_events else [event.value for event in events]
+            except PayloadGone:
+                items = [(await self._graph.payloads.aopen(event)).value for event in events]
             argument = items if spec.batch else items[0]
             with self.span(taken) if self.is_observed else NO_SPAN, CurrentInputs(events):
                 result = spec.function(argument) if spec.is_async else await self._threads.call(argument)
@@ -271,9 +274,10 @@ class HandlerCalls(Generic[T]):
             self._failing += sum(not waiting.attempts for waiting in taken)
         for waiting in taken:
             waiting.attempts += not is_rejected
+            waiting.is_unfetched = is_unfetched(error)
             waiting.most = (len(taken) + 1) // 2
         first = taken[0]
-        is_over = is_rejected or first.attempts > self._retry.times
+        is_over = is_rejected or first.is_unfetched or first.attempts > self._retry.times
         if not is_over:
             what = (
                 f"{self._what} has failed for the event {first.event.id} (attempt {first.attempts}),"

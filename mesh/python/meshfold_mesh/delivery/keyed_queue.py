@@ -42,6 +42,8 @@ class WaitingEvent(Generic[T]):
     attempts: int = 0
     #: For a sampled event: the attempts that have begun, including those that a sink repeats by itself.
     spans: int = 0
+    #: Whether its last call failed because a lazy payload could not be fetched.
+    is_unfetched: bool = False
 
 
 class KeyedQueue(Generic[T]):

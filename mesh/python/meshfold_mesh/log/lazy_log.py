@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.model.event import Event
+from meshfold_core.payloads.location import PayloadLocation
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.log.local_client import LocalClient
@@ -156,9 +156,11 @@ class LazyLog:
         """Find the durable route with a tag. It raises the errors of `VoterClient.ask`."""
         return await self._voter_client.ask(DURABLE_LOCATE, LocateRoute(tag))
 
-    async def fetch_chunk(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
+    async def fetch_chunk(
+        self, location: PayloadLocation, query: ChunkQuery, timeout_s: float
+    ) -> ChunkPart | None:
         """See `StoredPayloads.fetch`."""
-        return await self.routes.payloads.fetch(event, query, timeout_s)
+        return await self.routes.payloads.fetch(location, query, timeout_s)
 
     async def wait_for_recovered_outboxes(self) -> None:
         """See `OutboxRecovery.wait_until_sent`."""

@@ -25,6 +25,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
+from meshfold_core.payloads.location import PayloadLocation
 from meshfold_core.payloads.reference import Reference
 from meshfold_mesh.log.client.jetstream import NO_MESSAGE
 from meshfold_mesh.log.durable_log import DurableLog
@@ -71,7 +72,7 @@ class StoredPayloads:
     async def store(self, event: Event[Any], options: ShareOptions, timeout_s: float) -> None:
         """Store a payload of this node. See `Node.store_payload`."""
         route = event.route
-        reference = event.payload_reference or ""
+        reference = PayloadLocation.of(event).reference
         fetch = self._source(event)
         index = ChunkIndex.parse(await asyncio.to_thread(fetch, INDEX), route.text)
         if index.size > (limit := options.retention.size_bytes // 2):
@@ -93,12 +94,12 @@ class StoredPayloads:
 
     def _source(self, event: Event[Any]) -> Fetch:
         graph = self._graph
-        reference = event.payload_reference
+        reference = PayloadLocation.of(event).reference
         # The hash in the event proves the chunks, even after their owner was revoked.
-        if event.producer != graph.producer or reference is None or not Reference.parse(reference).root:
+        if event.producer != graph.producer or not reference or not Reference.parse(reference).root:
             raise WiringError(
                 f"{event.id} is not a file that this node has published",
-                fix="pass an event of graph.payloads.publish_file, or one that forwards it",
+                fix="pass an event of graph.payloads.publish_file or publish_value, or one that forwards it",
                 item=event.route.text,
             )
         return graph.payloads.chunks(event.route, reference)
@@ -124,7 +125,7 @@ class StoredPayloads:
                 timeout_s=timeout_s,
             ) from None
 
-    async def fetch(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
+    async def fetch(self, location: PayloadLocation, query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
         """Return a chunk as its producer stored it, or None if the store does not have it.
 
         :raises GrantDenied: if this node may not open it, or received its permission after the payload was
@@ -132,20 +133,20 @@ class StoredPayloads:
         :raises PayloadGone: if its key was shredded
         :raises MeshfoldError: the same as for `VoterClient.ask` and `JetStream.request`
         """
-        name = chunk_id(event.producer, query)
+        name = chunk_id(location.producer, query)
         after = 0
         for _ in range(FOREIGN_MAX):
-            if (stored := await self._message(event.producer, query, after, timeout_s)) is None:
+            if (stored := await self._message(location.producer, query, after, timeout_s)) is None:
                 return None
             writer, message = stored
             try:
-                opened = await self._open(event.route, unpack(message.data)[0], writer)
+                opened = await self._open(location.route, unpack(message.data)[0], writer)
                 meta = EntryHeader.unwrap(opened.meta)[1]
                 if meta[:-1] != name:
                     raise FrameRejected("route", "another chunk")
                 return ChunkPart(opened.payload or b"", bool(meta[-1]))
             except FrameRejected as error:
-                self._refusals.reject(error.reason, event.route.text)
+                self._refusals.reject(error.reason, location.route.text)
                 after = message.seq
         raise StoreUnavailable("foreign messages hide a stored chunk", path="jetstream", because="unsure")
 

@@ -92,12 +92,14 @@ async def read_history(
     scanner = await lifecycle.running().store.routes.value_scanner(route, timeout_s)
     gaps = await HistoryReader(scanner, selection, progress, limit).run(take)
     if gaps is None:
-        return History(route, events, cursor=progress.encode(route, selection))
+        return History(
+            route, events, cursor=progress.encode(route, selection), payloads=lifecycle.graph.payloads
+        )
     # The HTTP API reads pages, and its clients must not fill the log.
     if gaps and limit is None:
         more = f", and there are {len(gaps) - 1} more gaps" if len(gaps) > 1 else ""
         _log.warning("the history of %s may be incomplete: %s%s", route.text, gaps[0], more)
-    return History(route, events, gaps)
+    return History(route, events, gaps, payloads=lifecycle.graph.payloads)
 
 
 async def export_history(

@@ -95,6 +95,10 @@ class NodeLifecycle:
         self.replica = None if run_companion is None else self._claim_replica(run_companion)
         keys = self._enrolment.keys if self.replica is None else self.replica.folder.keys
         self.graph = Graph(name=name, producer=keys.tag, incarnation=os.urandom(8))
+        folder = (
+            self._enrolment.store.restart_state.folder if self.replica is None else self.replica.folder.path
+        )
+        self.graph.payloads.use_folder(folder / "payloads")
         register_after_fork(self)
 
     def _claim_replica(self, run_companion: RunCompanion) -> ReplicaProcess:

@@ -305,13 +305,15 @@ class HandlerInputs:
             self.progress.remove(opened)
 
     def add_dead_letter(
-        self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool
+        self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool, is_unfetched: bool
     ) -> None:
         """Turn an open event into a dead letter, in its stored form."""
         description = self._intake.description_of(ticket.opened.batch)
         (event,) = self._stored_events(ticket.opened.part(seq, seq))
         self._finish_failed(ticket, seq, is_shared)
-        self._state.dead.add(event, description, reason, attempts=attempts, is_shared=is_shared)
+        self._state.dead.add(
+            event, description, reason, attempts=attempts, is_shared=is_shared, is_unfetched=is_unfetched
+        )
 
     def reject_invalid(self, read: ReadBatch, reasons: Mapping[int, str]) -> None:
         """Turn invalid open events into dead letters, or skip those beyond their producer's share."""

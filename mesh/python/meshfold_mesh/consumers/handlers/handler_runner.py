@@ -66,6 +66,7 @@ class _FailedEvent(NamedTuple):
     reason: str
     attempts: int
     is_shared: bool = False
+    is_unfetched: bool = False
 
 
 class HandlerDefinition(TaskDefinition):
@@ -312,7 +313,9 @@ class HandlerRunner(TaskRunner):
         usable: list[Event[Any]] = []
         for event in read.events:
             seq = event.seq
-            if seq in read.invalid or (needs_payload and event.payload is None):
+            if seq in read.invalid or (
+                needs_payload and event.payload is None and event.payload_reference is None
+            ):
                 invalid[seq] = read.invalid.get(seq, "the event has no payload here")
             elif seq in read.shared:
                 self._dead_letter(_FailedEvent(ticket, seq, read.shared[seq], 0, is_shared=True))
@@ -384,13 +387,16 @@ class HandlerRunner(TaskRunner):
         """Turn an event into a dead letter."""
         ticket = waiting.ticket
         attempts = waiting.attempts + (
-            waiting.attempts <= (self.definition.options.retry or RETRY_FOREVER).times
+            not waiting.is_unfetched
+            and waiting.attempts <= (self.definition.options.retry or RETRY_FOREVER).times
         )
         if isinstance(ticket, DeadLetterRecord):
             self._redriving.discard(ticket.number)
             self._renew_letter(ticket, reason, attempts)
         else:
-            self._dead_letter(_FailedEvent(ticket, waiting.event.seq, reason, attempts))
+            self._dead_letter(
+                _FailedEvent(ticket, waiting.event.seq, reason, attempts, False, waiting.is_unfetched)
+            )
 
     def stored_batch(self, ticket: Ticket) -> Batch | None:
         """See `EventSource.stored_batch`."""
@@ -447,7 +453,9 @@ class HandlerRunner(TaskRunner):
         """Return the event of a dead letter in the current schema, or None if it cannot be delivered."""
         route = self.definition.route
         event = self.dead.event_of(letter)
-        if event is None or event.payload is None or not route.addr.covers(event.route.addr):
+        if event is None or not route.addr.covers(event.route.addr):
+            return None
+        if event.payload is None and event.payload_reference is None:
             return None
         item = converted_item(event, self.dead.description_of(letter))
         return None if item.unusable else item.events[0]

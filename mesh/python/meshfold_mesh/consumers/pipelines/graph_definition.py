@@ -241,6 +241,7 @@ class GraphDefinition(TaskDefinition):
             context.scope.child("run") as scope,
         ):
             recording.enter_context(recorder.including(graph.graph, consumer=spec.name.consumer))
+            recording.enter_context(context.me.graph.payloads.including(graph.graph.payloads, spec.outputs))
             # A rewind that publishes nothing would lose the results of live events.
             if self.live_inputs and not (graph.rewind is not None and graph.rewind.is_silent):
                 streams = self._subscribe(context, scope) if self._streams is None else self._streams
@@ -264,8 +265,7 @@ class GraphDefinition(TaskDefinition):
             await _start(graph, steps, scope)
             error = ""
             try:
-                with context.me.graph.payloads.including(graph.graph, spec.outputs):
-                    yield GraphRunner(context, self, checkpoints, graph, inputs, steps)
+                yield GraphRunner(context, self, checkpoints, graph, inputs, steps)
             except TooLarge as too_large:
                 error = too_large.what if too_large.fields.get("because") == "step" else ""
                 raise

@@ -246,7 +246,7 @@ class GraphRunner(TaskRunner):
     def _can_take(self, letter: DeadLetterRecord) -> bool:
         spec = self.spec
         event = self.dead.event_of(letter)
-        if event is None or event.payload is None:
+        if event is None or (event.payload is None and event.payload_reference is None):
             return False
         known = RouteFinder((*spec.inputs, *spec.routes)).get(letter.address)
         return event.route == known and not converted_item(event, self.dead.description_of(letter)).unusable

@@ -9,6 +9,8 @@ Invariants:
 - A failing window or timer cannot be attributed to an event. Its last attempt is kept, so only its result is
   missing.
 - The attempt count is not saved, so a new run starts at 1.
+- A step never waits for a lazy payload. It is rolled back, and repeated with a single event when the fetch
+  has ended. That is not an attempt, and a fetch that fails is not retried.
 """
 
 from __future__ import annotations
@@ -18,16 +20,18 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, Literal
 
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks
 from meshfold_core.model.event import Event
-from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.failure_policy import Retry, is_unfetched
 from meshfold_core.model.route import Route
 from meshfold_core.operators.savepoints import Savepoints, StepFailure, StepOutcome
+from meshfold_core.payloads.background import BackgroundFetches
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH
 from meshfold_mesh.consumers.pipelines.task import JoinedReports, TaskContext
-from meshfold_native import describe_key, push_events, take_result, wall_ns
+from meshfold_native import PayloadPending, describe_key, push_events, take_result, wall_ns
 
 __all__ = ("DEFAULT_RETRY", "RESULT_PREFIX", "StepAttempts", "StepKind")
 
@@ -79,6 +83,7 @@ class StepAttempts:
         self._failing: dict[StepKind, _Failing] = {}
         #: the most events or results in the next step, if that is limited after a failure
         self._limits: dict[StepKind, int] = {}
+        self._fetches: dict[StepKind, BackgroundFetches] = {}
 
     def push(
         self,
@@ -111,7 +116,8 @@ class StepAttempts:
                     push_report()
                 start = end
 
-        outcome = self._attempt(deliver or push_all)
+        if (outcome := self._attempt(kind, deliver or push_all, count)) is None:
+            return 0
         if outcome.failures and (reports or any(refused)) and count > 1:
             # It is not known how far the step has come.
             return self._narrow(kind, 1)
@@ -126,7 +132,8 @@ class StepAttempts:
     def send_results(self, most: int) -> int:
         """Let results leave their actors. Return how many are done or dead letters."""
         most = min(most, self._limits.get("results", most))
-        outcome = self._attempt(int, most)
+        if (outcome := self._attempt("results", int, most)) is None:
+            return 0
         return self._settle(
             "results",
             outcome,
@@ -138,7 +145,8 @@ class StepAttempts:
 
     def run(self, kind: StepKind, action: Callable[[], object]) -> bool:
         """Run a step that has no events. Return whether it is done."""
-        return bool(self._settle(kind, self._attempt(action), 1, 1, "", lambda: None))
+        outcome = self._attempt(kind, action, 1)
+        return outcome is not None and bool(self._settle(kind, outcome, 1, 1, "", lambda: None))
 
     @property
     def is_retrying(self) -> bool:
@@ -150,14 +158,40 @@ class StepAttempts:
         if self._failing.pop(kind, None) is not None and not self._failing:
             self._context.graph.problems.clear(_RETRYING)
 
-    def _attempt(self, action: Callable[[], object], results: int = 0) -> StepOutcome:
-        outcome = self._savepoints.attempt(action, results)
+    def _attempt(self, kind: StepKind, action: Callable[[], object], size: int) -> StepOutcome | None:
+        """Run a step with up to `size` events or results. Return None if it has to wait for a payload."""
+        hooks = self._hooks
+        if (fetches := self._fetches.get(kind)) is not None and fetches.is_running:
+            self._context.clock.pause(fetches.next_pause_s())
+            return None
+        hooks.has_pending_payload = False
+        hooks.fetch = partial(self._fetch, kind, size)
+        outcome = self._savepoints.attempt(action, size if kind == "results" else 0)
         if stray := self._savepoints.stray:
             self._log(stray)
             self._skip_results(stray, 1)
             stray.clear()
+        if hooks.has_pending_payload:
+            self._narrow(kind, 1)
+            if size == 1:
+                self._context.clock.pause(self._fetches[kind].next_pause_s())
+            return None
+        self._fetches.pop(kind, None)
         self._log(outcome.failures)
         return outcome
+
+    def _fetch(self, kind: StepKind, size: int, event: Event[Any]) -> bytes:
+        """Return a lazy payload in a step. Only a step of one event gets it, so that memory stays bounded."""
+        if kind not in self._fetches:
+            payloads = self._context.graph.payloads
+            self._fetches[kind] = BackgroundFetches(lambda lazy: payloads.open(lazy).data)
+        try:
+            if self._hooks.has_pending_payload or size > 1:
+                raise PayloadPending
+            return self._fetches[kind].get(event)
+        except PayloadPending:
+            self._hooks.has_pending_payload = True
+            raise
 
     def _log(self, failures: list[StepFailure]) -> None:
         for failure in failures[:RESULT_LETTERS_MAX]:
@@ -207,7 +241,13 @@ class StepAttempts:
         self._narrow(kind, 1)
         if (event := take_culprit()) is not None:
             reason = f"{blamed[0].name}: {blamed[0].why}"
-            self._context.dead.add(event, event.route.schema.description, reason, attempts=failing.attempts)
+            self._context.dead.add(
+                event,
+                event.route.schema.description,
+                reason,
+                attempts=failing.attempts,
+                is_unfetched=is_unfetched(blamed[0].error),
+            )
             self._context.push_gap(event)
         return 1
 

@@ -216,7 +216,13 @@ class TaskActors:
         if len(failed.events) > 1:
             parts = [(part.route.schema.id, pack_events([part])) for part in failed.events]
             event = self._events(_joined_route(actor), [_JOINED.encode(parts)])[0]
-        dead.add(event, event.route.schema.description, reason, attempts=failed.attempts)
+        dead.add(
+            event,
+            event.route.schema.description,
+            reason,
+            attempts=failed.attempts,
+            is_unfetched=failed.is_unfetched,
+        )
 
     def redelivery(self, event: Event[Any]) -> Callable[[], None] | None:
         """Return a function that recreates the tick of a redriven event, or None for an ordinary event."""

@@ -8,7 +8,7 @@ import contextlib
 import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from meshfold_core.errors import (
     FrameRejected,
@@ -20,9 +20,10 @@ from meshfold_core.errors import (
     WouldBlock,
 )
 from meshfold_core.graph import Graph
-from meshfold_core.model.event import Event
+from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
+from meshfold_core.payloads.location import PayloadLocation
 from meshfold_core.payloads.reference import Reference
 from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.member.trust import MeshTrust
@@ -39,9 +40,22 @@ __all__ = ("PayloadClient",)
 
 #: Seconds between two attempts.
 PAUSE_S: Final = 0.25
+#: After a producer has let a fetch time out, later fetches ask it only once, and wait this many seconds.
+PROBE_S: Final = 2.0
+#: Seconds for which it is then not asked for the payloads that it had already published.
+SKIP_S: Final = 10.0
+#: Maximum number of routes that are remembered as unreachable. A further one replaces the oldest.
+UNREACHABLE_MAX: Final = 4096
 
 #: Fetches a chunk from one location within a timeout. It returns None if the chunk is not there.
-ChunkFetcher = Callable[[Event[Any], ChunkQuery, float], Awaitable[ChunkPart | None]]
+ChunkFetcher = Callable[[PayloadLocation, ChunkQuery, float], Awaitable[ChunkPart | None]]
+
+
+class _Outage(NamedTuple):
+    """The last time that a producer did not respond, by the event loop's clock and by the wall clock."""
+
+    at_s: float
+    at_ms: int
 
 
 class Members(Protocol):
@@ -55,7 +69,9 @@ class Members(Protocol):
 class ChunkStore(Protocol):
     """Provides the chunks that producers have stored."""
 
-    async def fetch_chunk(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
+    async def fetch_chunk(
+        self, location: PayloadLocation, query: ChunkQuery, timeout_s: float
+    ) -> ChunkPart | None:
         """Return a chunk within the timeout, or None if it is not stored."""
         ...
 
@@ -80,7 +96,6 @@ class PayloadClient:
     ) -> None:
         self._link_runner = link_runner
         self._node_name = node_name
-        self._graph = graph
         self._trust = trust
         self._loop = asyncio.get_running_loop()
         self._requester = requester
@@ -90,6 +105,8 @@ class PayloadClient:
         self._lock = threading.Lock()
         self._running: dict[concurrent.futures.Future[bytes], None] = {}
         self._closed = False
+        #: by producer and address. With this circuit breaker, a backlog does not wait for each payload
+        self._outages: dict[tuple[bytes, str], _Outage] = {}
         graph.payloads.use_remote(self)
 
     def check_thread(self) -> None:
@@ -104,16 +121,20 @@ class PayloadClient:
                 item="payload",
             )
 
-    def source(self, event: Event[Any], timeout_s: float) -> Fetch:
-        """Return a function that waits for a chunk of the event's payload."""
-        return partial(self._wait, event, [], timeout_s)
+    def source(self, location: PayloadLocation, timeout_s: float) -> Fetch:
+        """Return a function that waits for a chunk of a payload."""
+        return partial(self._wait, location, [], timeout_s)
 
-    def _wait(self, event: Event[Any], places: list[ChunkFetcher], timeout_s: float, number: int) -> bytes:
+    def _wait(
+        self, location: PayloadLocation, places: list[ChunkFetcher], timeout_s: float, number: int
+    ) -> bytes:
         closed = TransportClosed(f"node {self._node_name} was closed", address="", because="closed")
         with self._lock:
             if self._closed:
                 raise closed
-            work = asyncio.run_coroutine_threadsafe(self._fetch(event, places, number, timeout_s), self._loop)
+            work = asyncio.run_coroutine_threadsafe(
+                self._fetch(location, places, number, timeout_s), self._loop
+            )
             self._running[work] = None
         try:
             return work.result()
@@ -125,27 +146,41 @@ class PayloadClient:
                 self._running.pop(work, None)
 
     async def _fetch(
-        self, event: Event[Any], places: list[ChunkFetcher], number: int, timeout_s: float
+        self, location: PayloadLocation, places: list[ChunkFetcher], number: int, timeout_s: float
     ) -> bytes:
-        self._trust.require(Action.PAYLOAD_OPEN, event.route)
+        self._trust.require(Action.PAYLOAD_OPEN, location.route)
         if not places:
-            # Only files are stored, and only at their own site.
-            is_file = event.site is None and Reference.parse(event.payload_reference or "").root
+            # Only payloads with a hash are stored, and only at their own site.
+            is_file = location.route.addr.site is None and Reference.parse(location.reference).root
             places += (self._ask_owner, self._store.fetch_chunk) if is_file else (self._ask_owner,)
         data = b""
         while True:
-            query = ChunkQuery(event.route.address, event.payload_reference or "", number, len(data))
-            part = await self._ask(event, places, query, timeout_s)
+            query = ChunkQuery(location.route.address, location.reference, number, len(data))
+            part = await self._ask(location, places, query, timeout_s)
             data += part.data
             if not part.data or len(data) > (INDEX_BYTES_MAX if number == INDEX else CHUNK_BYTES):
-                raise FrameRejected("size", f"a chunk of a payload of {event.route.text}")
+                raise FrameRejected("size", f"a chunk of a payload of {location.route.text}")
             if not part.more:
                 return data
 
-    async def _ask_owner(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart:
-        if event.site is None:
-            return await self.ask_producer(event.producer, query, timeout_s)
-        request = SiteChunk(query, event.producer, min(timeout_s, TIMEOUT_S_MAX))
+    async def _ask_owner(self, location: PayloadLocation, query: ChunkQuery, timeout_s: float) -> ChunkPart:
+        key = location.producer, location.route.address
+        if self._is_skipped(location):
+            raise TransportTimeout("it was offline a moment ago", subject=query.route, timeout_s=0)
+        if key in self._outages:
+            timeout_s = min(timeout_s, PROBE_S)
+        try:
+            part = await self._request(location, query, timeout_s)
+        except PayloadGone:
+            self._outages.pop(key, None)
+            raise
+        self._outages.pop(key, None)
+        return part
+
+    async def _request(self, location: PayloadLocation, query: ChunkQuery, timeout_s: float) -> ChunkPart:
+        if location.route.addr.site is None:
+            return await self.ask_producer(location.producer, query, timeout_s)
+        request = SiteChunk(query, location.producer, min(timeout_s, TIMEOUT_S_MAX))
         return await self._requester.ask(await self._link_runner.find(), SITE_PAYLOAD, request, timeout_s + 1)
 
     async def ask_producer(self, producer: bytes, query: ChunkQuery, timeout_s: float) -> ChunkPart:
@@ -164,7 +199,7 @@ class PayloadClient:
         return self._trust.directory.lookup(producer) or await self._members.find(id=producer.hex())
 
     async def _ask(
-        self, event: Event[Any], places: list[ChunkFetcher], query: ChunkQuery, timeout_s: float
+        self, location: PayloadLocation, places: list[ChunkFetcher], query: ChunkQuery, timeout_s: float
     ) -> ChunkPart:
         """Try each location in turn. The one that responds is tried first for the next chunk."""
         loop = self._loop
@@ -172,11 +207,12 @@ class PayloadClient:
         # The timeout doubles with each attempt, to allow for slow links.
         ask_s = PAYLOAD.timeout_s
         end = loop.time() + timeout_s
+        was_offline = (location.producer, location.route.address) in self._outages
         while (left_s := end - loop.time()) > 0:
             errors: list[MeshfoldError] = []
             for place in tuple(places):
                 try:
-                    part = await place(event, query, min(ask_s, left_s))
+                    part = await place(location, query, min(ask_s, left_s))
                 except MeshfoldError as error:
                     if place == self._ask_owner and not (error.retryable or isinstance(error, PayloadGone)):
                         raise
@@ -199,17 +235,38 @@ class PayloadClient:
                 because += (
                     "; the store does not have it, because it was never stored, has expired or was lost"
                 )
+            if was_offline:
+                break
             await asyncio.sleep(PAUSE_S)
+        self._record_outage(location)
+        waited = "since an earlier timeout" if was_offline else f"for {timeout_s} s"
         raise TransportTimeout(
-            f"the producer of {event.route.text} sent no payload for {timeout_s} s: {because}",
-            fix="retry when the producer is running; `save` resumes where it stopped",
-            subject=event.route.text,
+            f"the producer of {location.route.text} sent no payload {waited}: {because}",
+            fix="retry or redrive when the producer is running; `save` resumes where it stopped",
+            subject=location.route.text,
             timeout_s=timeout_s,
+            because="payload",
         )
+
+    def _is_skipped(self, location: PayloadLocation) -> bool:
+        """Return whether not to ask the producer. A payload from after the outage shows that it is back."""
+        outage = self._outages.get((location.producer, location.route.address))
+        return (
+            outage is not None
+            and self._loop.time() < outage.at_s + SKIP_S
+            and Reference.parse(location.reference).published_ms <= outage.at_ms
+        )
+
+    def _record_outage(self, location: PayloadLocation) -> None:
+        if self._is_skipped(location):
+            return
+        outage = _Outage(self._loop.time(), SystemClock.wall_ns() // 1_000_000)
+        self._outages[location.producer, location.route.address] = outage
+        if len(self._outages) > UNREACHABLE_MAX:
+            del self._outages[next(iter(self._outages))]
 
     def close(self) -> None:
         """Fail all running fetches with `TransportClosed`. Idempotent."""
-        self._graph.payloads.use_remote(None)
         with self._lock:
             self._closed = True
             for work in self._running:
