@@ -26,10 +26,21 @@ def output_of(example: str, *arguments: str) -> str:
     return subprocess.run(command, check=True, text=True, stdout=subprocess.PIPE, timeout=280).stdout
 
 
-@pytest.mark.parametrize("example", ["library/sound_alarm", "library/camera_inference"])
-def test_an_example_prints_what_it_shows(example: str) -> None:
+def checked_output_of(example: str) -> str:
     shown = (ROOT / "examples" / example / "output.txt").read_text("utf-8")
-    assert re.fullmatch(".*?".join(map(re.escape, shown.split("…"))), output_of(example), re.DOTALL)
+    output = output_of(example)
+    assert re.fullmatch(".*?".join(map(re.escape, shown.split("…"))), output, re.DOTALL), output
+    return output
+
+
+def test_the_sound_alarm_prints_what_it_shows() -> None:
+    checked_output_of("library/sound_alarm")
+
+
+def test_the_camera_has_a_result_for_each_frame_with_motion_although_both_nodes_restart() -> None:
+    output = checked_output_of("library/camera_inference")
+    counts = re.search(r"of which (\d+) have motion\nit classified \1 frames", output)
+    assert counts is not None and 1 < int(counts[1]) < 250, output
 
 
 def test_the_examples_take_a_file_of_the_user(tmp_path: Path) -> None:

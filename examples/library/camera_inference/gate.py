@@ -4,17 +4,16 @@ from urllib.parse import urlsplit
 
 import meshfold as mf
 from meshfold.actors import Effects
-from meshfold.core import LazyPayloadSource
 from meshfold.library import Image, Motion
 
 frames = mf.route("gate/camera/frames", Image, retention="7d")
-models = mf.route("gate/camera/model", bytes, latest=True)
 
 
 class Announce(mf.Actor):
-    """Publishes each frame as a lazy payload. Only its timestamp and labels are sent."""
+    """Writes each frame to the payload store, which keeps the newest GiB. Only its metadata is sent."""
 
     wait = "zip"
+    runs = "thread"
     image = mf.In(Image)
     motion = mf.In(Motion)
     count = mf.Out(int)
@@ -23,9 +22,8 @@ class Announce(mf.Actor):
         self.payloads = node.graph.payloads
 
     def run(self, tick: mf.Tick[None]) -> None:
-        event = tick.event(self.image)
-        source = LazyPayloadSource(lambda: event.payload)
-        self.payloads.publish(frames, source, labels=["motion"] if tick[self.motion].moving else [])
+        labels = ["motion"] if tick[self.motion].moving else []
+        self.payloads.publish_value(frames, tick[self.image], labels=labels)
         tick.done()
 
 
