@@ -368,7 +368,7 @@ def fetch_input(payloads: Payloads, event: Event[Any]) -> bytes:
             # The node's event loop may wait for this turn, and then could not receive the payload.
             raise WiringError(
                 f"fetching the payload of {event.id} from another node would block this node's graph",
-                fix="use node.pipeline, or an actor that runs in a thread",
+                fix="use an actor that runs in a thread, or a pipeline on a route with a retention",
                 item="payload",
             )
     return payloads.open(event).data
