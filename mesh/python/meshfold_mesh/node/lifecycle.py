@@ -100,6 +100,10 @@ class NodeLifecycle:
         self.graph = Graph(name=name, producer=keys.tag, incarnation=os.urandom(8))
         self.devices = NodeDevices(weakref.ref(self.graph))
         set_device_host(self.graph, self.devices)
+        folder = (
+            self._enrolment.store.restart_state.folder if self.replica is None else self.replica.folder.path
+        )
+        self.graph.payloads.use_folder(folder / "payloads")
         register_after_fork(self)
 
     def _claim_replica(self, run_companion: RunCompanion) -> ReplicaProcess:
