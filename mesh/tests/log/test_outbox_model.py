@@ -258,7 +258,7 @@ class OutboxModel(Model):
         for at, row in enumerate(self.disk):
             is_old = retention.age_s and self.now_ms - row.at_ms > retention.age_s * 1000
             later_events = sum(later.events for later in self.rows[at + 1 :])
-            is_surplus = later_events >= (retention.events or sum(each.events for each in self.rows))
+            is_surplus = retention.events is not None and later_events >= retention.events
             needs_room = size_of(self.rows[at:]) > min(retention.size_bytes, 0.75 * LIMIT_BYTES)
             if row.number > self.confirmed or not (is_old or is_surplus or needs_room):
                 break

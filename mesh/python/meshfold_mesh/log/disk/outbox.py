@@ -378,7 +378,8 @@ class Outbox:
         size_bytes = min(retention.size_bytes, self.limit_bytes * 3 // 4)
         excess = OutboxTotals(
             self.confirmed if self.compacted is None else min(self.confirmed, self.compacted),
-            self.rows.events - (retention.events or self.rows.events),
+            # With 0, the progress reports before the first events would go, and a refill would lack them.
+            self.rows.events - retention.events if retention.events else -1,
             self.size_bytes - size_bytes,
         )
         before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
