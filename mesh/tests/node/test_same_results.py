@@ -14,7 +14,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.actors import Actor, In, Out, Tick
-from meshfold.core import FlowPolicy
+from meshfold.core import FlowPolicy, LazyPayloadSource, event_labels
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_actors.actor import Run
@@ -58,6 +58,10 @@ Results = Mapping[str, list[Row]]
 
 def publish_value(graph: mf.Graph, route: mf.Route[Any], row: Row) -> None:
     graph.publish(route, row.value, **row.envelope())
+
+
+def publish_lazily(graph: mf.Graph, route: mf.Route[Any], row: Row) -> None:
+    graph.payloads.publish(route, LazyPayloadSource(partial(route.encode_value, row.value)), **row.envelope())
 
 
 @dataclass(frozen=True)
@@ -190,6 +194,22 @@ def actors(routes: Routes, graph: mf.Graph) -> None:
         graph.connect(net.route(f"{run}.out"), routes.output(run))
 
 
+class Negate(Actor):
+    value = In(int)
+    out = Out(int)
+
+    def run(self, tick: Tick[None]) -> None:
+        tick.done(out=-tick[self.value])
+
+
+def lazy_payloads(routes: Routes, graph: mf.Graph) -> None:
+    net = mf.Network(graph, "net")
+    net.add("negate", Negate, run="thread")
+    net.start()
+    graph.pipe(routes.left).filter(event_labels.contains("personal")).into(net.route("negate.value"))
+    graph.connect(net.route("negate.out"), routes.output("chosen"))
+
+
 def on_left(*rows: Row) -> list[tuple[str, Row]]:
     return [("left", row) for row in rows]
 
@@ -261,6 +281,12 @@ CASES: Final = {
             ],
             "repair": [Row(1, 1000, "a", REPAIRED, PERSONAL), Row(2, 2000, "a")],
         },
+    ),
+    "lazy payloads": Case(
+        lazy_payloads,
+        on_left(*MARKED),
+        {"chosen": [Row(-1, 1000, "a", ESTIMATED, PERSONAL)]},
+        publish=publish_lazily,
     ),
     "actors": Case(actors, on_left(*MARKED), {run: [MARKED[0], Row(3, 2000, "a")] for run in get_args(Run)}),
 }
