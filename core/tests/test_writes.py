@@ -202,6 +202,8 @@ def test_coherence_follows_the_rule(steps: list[tuple[str, int]]) -> None:
     effective: int | None = None
     reported: int | None = None
     echoed = acked = behind = foreign = False
+    #: the number of requests up to the last one with a response
+    answered = 0
     for what, value in steps:
         if what == "request":
             requests.append(shadow.request(value))
@@ -219,10 +221,12 @@ def test_coherence_follows_the_rule(steps: list[tuple[str, int]]) -> None:
             shadow.report(value, cause=cause)
             ours = cause is not None and cause is requests[-1]
             reported = value
-            behind = acked
-            foreign = bool(requests) and not ours
+            number = 0 if cause is None else len(requests) - (not ours)
+            foreign = bool(requests) and not ours and number <= answered
+            behind = acked and (ours or foreign)
+            answered = max(answered, number)
             echoed = echoed or ours
-            if not requests or ours or effective is None:
+            if not foreign or effective is None:
                 effective = value
     wanted = set()
     if requests:

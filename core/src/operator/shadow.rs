@@ -1,11 +1,14 @@
 //! `shadow`: tracks the requested value, the reported value, and the value that is in effect.
 //!
 //! A request sets `desired` in the same turn. A report that names the request as its cause makes the reported value
-//! effective, even if it differs, for example because the device limited it. Once there was a request, reports with
+//! effective, even if it differs, for example because the device limited it. So does the first response to an earlier
+//! request, unless the device has responded to a later one. Once there was a request, reports with
 //! another or unknown cause no longer change the effective value. If they differ from it, the shadow is marked
 //! `ECHO_UNMATCHED` until both agree, or until the owner decides.
 //!
 //! If a device cannot name causes, turn `write_ids` off. Only equality of values then counts.
+
+use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
@@ -22,6 +25,8 @@ const REQUEST: usize = 1;
 const ACK: usize = 2;
 const OVERRIDE: usize = 3;
 const DESIRED: usize = 0;
+/// The number of earlier requests to which a response is still recognized.
+const UNANSWERED_MAX: usize = 4096;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -42,6 +47,8 @@ struct Shadow {
 #[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 struct State {
     write: Option<EventId>,
+    /// The requests between the last one that a report answered and the newest, oldest first.
+    unanswered: VecDeque<EventId>,
     desired: Value,
     reported: Option<Item>,
     effective: Value,
@@ -50,9 +57,9 @@ struct State {
     echoed: bool,
     /// An acknowledgement answered the newest request.
     acked: bool,
-    /// A report arrived after the acknowledgement.
+    /// A report arrived after the acknowledgement, and does not answer one of `unanswered`.
     report_behind: bool,
-    /// The newest report has another cause than the newest request.
+    /// The newest report answers neither the newest request nor one of `unanswered`.
     foreign: bool,
     due: i64,
     overdue: bool,
@@ -118,7 +125,12 @@ impl Shadow {
 
     fn request(&mut self, mut item: Item, out: &mut Out) {
         let s = &mut self.state;
-        s.write = Some(item.as_cause());
+        let has_causes = self.settings.write_ids && !self.settings.fire_and_forget;
+        let earlier = s.write.replace(item.as_cause());
+        if s.unanswered.len() == UNANSWERED_MAX {
+            s.unanswered.pop_front();
+        }
+        (s.unanswered).extend(earlier.filter(|_| has_causes && !s.echoed));
         s.desired = item.value.clone();
         (s.echoed, s.acked, s.report_behind, s.overdue) = (false, false, false, false);
         s.due = match self.settings.report_within {
@@ -140,13 +152,16 @@ impl Shadow {
     fn report(&mut self, item: Item, out: &mut Out) {
         let s = &mut self.state;
         let ours = s.write.is_some() && s.write == item.cause;
-        s.report_behind = s.acked;
-        s.foreign = s.write.is_some() && !ours;
+        let earlier = (s.unanswered.iter()).position(|write| Some(*write) == item.cause);
+        s.report_behind = s.acked && earlier.is_none();
+        s.foreign = s.write.is_some() && !ours && earlier.is_none();
         if ours {
             (s.echoed, s.overdue) = (true, false);
+            s.unanswered.clear();
+        } else if let Some(place) = earlier {
+            s.unanswered.drain(..=place);
         }
-        let adopt = s.write.is_none()
-            || ours
+        let adopt = !s.foreign
             || !s.has_effective
             || (!self.settings.write_ids && item.value.same(&s.desired));
         s.reported = Some(item.clone());

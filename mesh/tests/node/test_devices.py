@@ -171,6 +171,7 @@ async def test_a_function_that_hangs_becomes_stale_and_delays_only_its_own_reque
     assert await summary_at(mesh, panel) == (99.0, 60.0, 60.0, PENDING, STALE)
     await plc.publish(LEVEL, 1.5)
     assert (await anext(levels)).value == 1.5
+    assert "has not returned within 3 s" in str((await mesh.status()).problems)
 
     with pytest.raises(TransportTimeout, match="was not applied") as caught:
         await panel.request(OPENING.request, 10.0)
@@ -181,6 +182,21 @@ async def test_a_function_that_hangs_becomes_stale_and_delays_only_its_own_reque
     assert (await waiting).value == 20.0
     assert valve.applied == [60.0, 99.0, 20.0]
     assert await summary_at(mesh, panel) == (20.0, 20.0, 20.0, STABLE)
+    assert not (await mesh.status()).problems
+
+
+async def test_a_slow_request_becomes_effective_although_a_newer_one_has_failed(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    valve = Valve()
+    panel, _ = await mesh.start("panel", ("plc", valve.app))
+    await panel.request(OPENING.request, 5.0)
+    assert (await panel.request(OPENING.request, 99.0, timeout=1)).state == "taken"
+    with pytest.raises(TransportTimeout, match="was not applied"):
+        await panel.request(OPENING.request, 10.0, timeout=1)
+    valve.released = True
+    assert await summary_at(mesh, panel) == (10.0, 80.0, 80.0, STALE)
 
 
 async def test_an_overdue_async_call_is_cancelled_only_for_a_newer_request(

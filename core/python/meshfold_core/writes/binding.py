@@ -286,7 +286,8 @@ class Shadow(Operator, Generic[I, O]):
 
         On a connected node, an `async def` runs in the node's event loop, and a plain function in a thread,
         so a slow device delays only its own requests. An exception is passed to `fail`. Unless it is
-        `Rejected`, it is also a problem of the node until the next call succeeds. A request fails without a
+        `Rejected`, it is also a problem of the node until the next call succeeds. So is a call that
+        exceeds `report_within`, or a minute without one, until it returns. A request fails without a
         call if 4,096 others are waiting, or if the device is busy for as long as its sender waits. An async
         call that exceeds `report_within` is cancelled once a newer request has arrived.
 

@@ -35,6 +35,8 @@ __all__ = ("DeviceRunner",)
 WAITING_MAX: Final = 4096
 #: The fraction of its sender's time that a request may wait for its turn. The rest is for the response.
 WAITING_SHARE: Final = 0.9
+#: Without `report_within`, a call that takes this many seconds is a problem of the node.
+OVERDUE_S: Final = 60.0
 
 
 class _Run(NamedTuple):
@@ -158,6 +160,9 @@ class DeviceRunner(Edge):
 
     async def _apply(self, run: _Run, request: Event[Any]) -> None:
         self._current = request
+        within_s = self._within_s or OVERDUE_S
+        problem = f"the function of the device {self._name} has not returned within {within_s:g} s"
+        overdue = run.scope.call_later(within_s, partial(run.scope.report, "overdue", problem))
         try:
             result = (
                 self._function(request.value) if self._is_async else await run.threads.call(request.value)
@@ -175,6 +180,8 @@ class DeviceRunner(Edge):
             run.scope.clear("failure")
         finally:
             self._current = None
+            overdue.cancel()
+            run.scope.clear("overdue")
 
     async def _await(self, run: _Run, call: Any) -> object:
         """Return the result of a call. It is cancelled if it is overdue, and delays a newer request."""
