@@ -181,7 +181,7 @@ impl Versions {
         };
         let until = lookups.until.min(self.applies_until(key, item.time));
         let scope = match &lookups.scope {
-            Scope::Key(user) if !covers(key.as_deref(), user.as_deref()) => return,
+            Scope::Key(full) if !covers(key.as_deref(), full.as_deref()) => return,
             Scope::Key(_) => lookups.scope.clone(),
             _ if is_pair(key.as_deref()) => Scope::Key(key.clone()),
             wide => wide.clone(),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -233,3 +234,17 @@ async def test_payloads_that_are_gone_do_not_stop_a_consumer_or_fill_its_dead_le
     await site.start_office(kind)
     await site.sees("G", within=5)
     assert [letter["events"] for letter in await site.dead_letters()] == [1, 1, 4]
+
+
+async def test_a_rewind_and_an_export_say_that_lazy_payloads_are_not_stored(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    site = await Site.start(simulated_mesh)
+    await site.start_office("map")
+    await site.film("gate", "A", "b")
+    await site.sees("A")
+    await simulated_mesh.advance(10)
+    preview = await simulated_mesh.command("consumer seek look --to first", check=False)
+    assert "its input has lazy payloads" in preview.err
+    (await site.node("panel").history(FRAMES)).save(tmp_path / "frames.jsonl")
+    assert "has only the metadata of 2 lazy events" in caplog.text

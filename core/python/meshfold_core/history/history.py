@@ -118,7 +118,8 @@ class History(Generic[T]):
     def save(self, path: str | Path) -> None:
         """Write the events to a file, **unencrypted**, in storage order.
 
-        The file is complete when the call returns.
+        The file is complete when the call returns. Lazy payloads are not fetched: the file has only the
+        metadata of such events, and a warning is logged.
 
         :param path: the file, which is replaced if it exists. Its extension selects the format. `.arrow`
             contains whole events and the gaps, and can be read by `load`. `.parquet`, `.csv` and `.jsonl`

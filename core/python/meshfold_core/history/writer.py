@@ -17,10 +17,13 @@ from meshfold_core.errors import ConfigError
 from meshfold_core.history.gap import Gap
 from meshfold_core.history.layout import Layout, sample_of
 from meshfold_core.history.text_files import CsvFile, JsonLinesFile
+from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 
 __all__ = ("HistoryWriter", "write_events")
+
+_log = get_logger("meshfold.core")
 
 
 class RowFile(Protocol):
@@ -84,6 +87,7 @@ class HistoryWriter:
         self._format = _format_of(path, route)
         self._rows: RowFile | None = None
         self._is_finished = False
+        self._without_payload = 0
         with self._writing():
             descriptor, self._temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
         self._file = os.fdopen(descriptor, "wb")
@@ -119,6 +123,9 @@ class HistoryWriter:
         if events:
             with self._writing():
                 self._begin(events).write(events)
+            self._without_payload += sum(
+                event.payload_reference is not None and not event.payload_size for event in events
+            )
 
     def finish(self, gaps: Sequence[Gap]) -> None:
         """Complete the file and rename it into place, replacing any existing file."""
@@ -130,6 +137,12 @@ class HistoryWriter:
             os.fsync(self._file.fileno())
             os.replace(self._temporary, self._path)
         self._is_finished = True
+        if self._without_payload:
+            _log.warning(
+                "%s has only the metadata of %d lazy events; open their payloads with `graph.payloads.open`",
+                self._path,
+                self._without_payload,
+            )
 
     def __enter__(self) -> Self:
         return self

@@ -321,7 +321,8 @@ class Payloads:
         if not reference or remote is None:
             raise PayloadGone(
                 f"the payload of {reference or 'an event'} on {r.text} is not in this graph",
-                fix="open it in the graph that published it, or on a node with a grant for PAYLOAD_OPEN",
+                fix="open it in the graph that published it, or on a running node that may read the route;"
+                " a saved history has no lazy payloads",
                 event="",
                 route=r.text,
             )

@@ -184,6 +184,8 @@ class TaskProgress(Record, frozen=True):
     #: why a rewind upstream cannot correct it, and the inputs for which that is `store_order`
     limitation: Limitation | None = "side_effects"
     ordered_inputs: Annotated[list[Name], msgspec.Meta(max_length=INPUTS_MAX)] = []
+    #: whether it is a pipeline that has read lazy events, whose payloads a rewind may not get again
+    has_lazy_input: bool = False
 
 
 TASK_PROGRESS: Final = Codec("consumer.progress", TaskProgress)

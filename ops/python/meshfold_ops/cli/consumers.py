@@ -259,7 +259,8 @@ def _whole_consumer(tasks: Sequence[ListedTask]) -> ListedTask:
             totals[count.route] = replace(
                 known, expired=known.expired + count.expired, lost=known.lost + count.lost
             )
-    return replace(tasks[0], stored=list(totals.values()))
+    progress = replace(tasks[0].progress, has_lazy_input=any(task.progress.has_lazy_input for task in tasks))
+    return replace(tasks[0], stored=list(totals.values()), progress=progress)
 
 
 def _retention_warning(task: ListedTask) -> str:
@@ -286,6 +287,11 @@ def _replay_warning(task: ListedTask, downstream: Downstream) -> str:
     warnings = [_retention_warning(task)]
     if task.progress.limitation in ("actors", "live_inputs"):
         warnings.append("results that a live input or a timer has caused are superseded, but not recomputed")
+    if task.progress.has_lazy_input:
+        warnings.append(
+            "its input has lazy payloads, and results that need one whose producer has evicted it or is"
+            " offline are superseded, but not recomputed; seek only as far back as all producers have them"
+        )
     if downstream.is_reordered:
         warnings.append(
             "the store has lost data, and refilled events are in another order,"

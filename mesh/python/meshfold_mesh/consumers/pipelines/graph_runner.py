@@ -307,6 +307,7 @@ class GraphRunner(TaskRunner):
             is_recomputing=head.is_recomputing,
             limitation=self.spec.limitation,
             ordered_inputs=sorted(route.address for route in self.spec.ordered_inputs),
+            has_lazy_input=self.state.counters["lazy"] > 0,
         )
 
     def queue_details(self) -> QueueDetails | None:

@@ -435,6 +435,8 @@ class OperatorsTask(Task):
             "input", route, events[:room], deliver, stored_ns=stored_ns, reports=reports
         )
         self._counters["read"] += count
+        if count and (events[0].payload_reference or events[count - 1].payload_reference):
+            self._counters["lazy"] += sum(event.payload_reference is not None for event in events[:count])
         self.work()
         return count
 
