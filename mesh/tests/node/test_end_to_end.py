@@ -227,18 +227,20 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
             await until(lambda: parts_of(hub).trust.directory.alive(parts_of(outsider).me.identity.tag))
             second = signed(mesh, "outsider", SAMPLES.address, reading)
             await operator.admin.query(GRANT_ISSUE, IssueGrant(second.raw), node="hub")
-            await until(lambda: parts_of(outsider).connection.transport.counters()["renewals"] == 2)
+            await until(lambda: parts_of(outsider).connection.transport.counters()["renewals"] >= 2)
             await edge.share(SAMPLES).ready(WAIT_S)
             await outsider.read(SAMPLES).ready(WAIT_S)
             # Revoked while it runs: refused by itself and by everyone else, and the broker's login shrinks.
             await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-            await until(lambda: parts_of(outsider).connection.transport.counters()["renewals"] == 3)
             assert not parts_of(hub).trust.book.decide(grant.tag, Action.META_READ, TEMPERATURE.addr).allowed
+            connection = parts_of(outsider).connection
+            subject = connection.subjects.route_any_site("d", TEMPERATURE.addr)
             with pytest.raises(GrantDenied):
-                await parts_of(outsider).connection.transport.subscribe(
-                    parts_of(outsider).connection.subjects.route_any_site("d", TEMPERATURE.addr),
-                    lambda message: None,
-                )
+                # The number of renewals does not tell which of them has followed the revocation.
+                async with asyncio.timeout(WAIT_S):
+                    while True:
+                        await (await connection.transport.subscribe(subject, lambda message: None)).close()
+                        await asyncio.sleep(0.05)
         await operator.admin.query(GRANT_REVOKE, RevokeGrant(second.hash.hex()), node="hub")
         with pytest.raises(GrantDenied, match="no valid grant"):
             async with mesh.node("outsider", granted=False):

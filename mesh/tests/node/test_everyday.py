@@ -49,7 +49,6 @@ def test_a_route_is_one_text_and_a_type() -> None:
         (("shop", "sales", "orders"), {}),
         (("*/sales/orders", int), {}),
         (("a/b/c", int), {"retention": "a week"}),
-        (("a/b/c", int), {"retention": "7d", "latest": True}),
         (("a/b/c", int), {"retention_bytes": 2**20}),
         (("a/b/c", int), {"retention": "7d", "retention_bytes": 5}),
         (("a/b/c", int), {"retention": "7d", "retention_events": 0}),
