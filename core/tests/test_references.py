@@ -227,8 +227,7 @@ def joins(random: Random) -> None:
 
     def take(entry: Entry, side: int) -> None:
         late[:] = reader.late
-        if kind != "interval" or entry.key is not None:
-            reference.take(entry, side)
+        reference.take(entry, side)
 
     play(random, reader, take, sides=2)
     assert reader.results == reference.results

@@ -257,14 +257,18 @@ def test_lineage_crosses_between_consumers(nodes: Nodes, flow: FlowPolicy | None
             nodes[0].publish(numbers, 7).result()
             return bool(saved.results["b.out"])
 
+        def first_cause() -> tuple[str, str]:
+            net = saved.nets[1]
+            last = net.graph.latest(net.route(f"{saved.name}.b.out"))
+            assert last is not None
+            cause = nodes[1].diagnostics.why(last.id).result()
+            while cause.causes:
+                (cause,) = cause.causes
+            return cause.node, cause.route
+
         eventually(has_arrived)
-        net = saved.nets[1]
-        last = net.graph.latest(net.route(f"{saved.name}.b.out"))
-        assert last is not None
-        cause = nodes[1].diagnostics.why(last.id).result()
-        while cause.causes:
-            (cause,) = cause.causes
-        assert (cause.node, cause.route) == ("edge", numbers.text)
+        # More events may be on their way, and the producer of a live route retains only its newest ones.
+        eventually(lambda: first_cause() == ("edge", numbers.text))
 
 
 @pytest.mark.covers("R45")

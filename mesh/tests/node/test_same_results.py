@@ -299,7 +299,7 @@ Outputs = Mapping[str, Sequence[mf.Event[Any]]]
 
 
 def in_graph(case: Case) -> Outputs:
-    routes = case.routes("graph")
+    routes = case.routes("standalone")
     outputs: dict[str, list[mf.Event[Any]]] = {name: [] for name in case.results}
     clock = mf.ManualClock()
     with mf.Graph(clock=clock) as graph:
@@ -394,6 +394,6 @@ def test_a_function_gives_the_same_results_in_every_place(case: Case) -> None:
     # The simulation would pause the threads of the actors while a replay waits for them.
     outputs["replay"] = in_replay(case, simulate(scenario))
     if not case.needs_history:
-        outputs["graph"] = in_graph(case)
+        outputs["standalone"] = in_graph(case)
     results = {place: results_of(events) for place, events in outputs.items()}
     assert results == dict.fromkeys(results, case.results)

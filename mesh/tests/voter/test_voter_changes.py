@@ -231,7 +231,7 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
         edge = machines.nodes["edge"]
         await edge.control_log.put("app/edge/kept", b"1")
         await until(lambda: "app/edge/kept" in machines.control(last).log.state.values)
-        with pytest.raises(ConfigError, match="in use"):
+        with pytest.raises(ConfigError, match="already open in this process"):
             rebuild(machines.context(last), last, LOCK)
         await machines.stop(last)
         shutil.copytree(tmp_path / last, tmp_path / "backup")
