@@ -257,7 +257,7 @@ def test_lineage_crosses_between_consumers(nodes: Nodes, flow: FlowPolicy | None
             nodes[0].publish(numbers, 7).result()
             return bool(saved.results["b.out"])
 
-        def first_cause() -> tuple[str, str]:
+        def first_cause() -> tuple[str, str | None]:
             net = saved.nets[1]
             last = net.graph.latest(net.route(f"{saved.name}.b.out"))
             assert last is not None
