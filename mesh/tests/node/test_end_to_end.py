@@ -240,7 +240,6 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
                 async with asyncio.timeout(WAIT_S):
                     while True:
                         await (await connection.transport.subscribe(subject, lambda message: None)).close()
-                        await asyncio.sleep(0.05)
         await operator.admin.query(GRANT_REVOKE, RevokeGrant(second.hash.hex()), node="hub")
         with pytest.raises(GrantDenied, match="no valid grant"):
             async with mesh.node("outsider", granted=False):
