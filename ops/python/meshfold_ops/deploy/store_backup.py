@@ -32,6 +32,9 @@ RESTORE_S: Final = 3600.0
 STREAM_S: Final = 120.0
 PROBE_S: Final = 3.0
 POLL_S: Final = 0.5
+#: Seconds within which a cluster removes the stream of a failed upload, if it does so at all.
+CLEANUP_S: Final = 6.0
+UPLOAD_ATTEMPTS: Final = 3
 CHUNK_BYTES: Final = 128 * 1024
 HEAD_BYTES_MAX: Final = 1024 * 1024
 #: Attempts to replace the current stream, which the voters create again as soon as they miss it.
@@ -187,21 +190,41 @@ async def restore_store(context: Context, file: IO[bytes]) -> int:
             )
         replicas = STREAM_REPLICAS if client.transport.server.get("cluster") else 1
         config = head.config | {"num_replicas": replicas}
-        # Under another subject, the mesh does not see the stream before it is complete.
-        hidden = f"RESTORING_{name}"
-        for unfinished in await client.streams(hidden):
-            await client.call(f"DELETE.{unfinished}")
-        upload = await client.call(
-            f"RESTORE.{name}", config=config | {"subjects": [hidden]}, state=head.state
-        )
-        while chunk := file.read(CHUNK_BYTES):
-            await client.send(upload.deliver_subject, chunk)
-        restored = await client.send(upload.deliver_subject, b"", RESTORE_S)
-        messages = int(restored.state["messages"])
+        messages = await _upload_with_retries(client, _Head(config, head.state), file)
         if replicas > 1:
             await _wait_for_replicas(client, name, messages)
         await _replace(client, config)
         return messages
+
+
+async def _upload_with_retries(client: _Client, head: _Head, file: IO[bytes]) -> int:
+    """The server abandons an upload without a response, for example after a pause of five seconds."""
+    for _ in range(UPLOAD_ATTEMPTS - 1 if file.seekable() else 0):
+        start = file.tell()
+        with contextlib.suppress(TransportTimeout):
+            return await _upload(client, head, file)
+        file.seek(start)
+    return await _upload(client, head, file)
+
+
+async def _upload(client: _Client, head: _Head, file: IO[bytes]) -> int:
+    """Create the stream of a backup, and return the number of its messages."""
+    name = head.config["name"]
+    # Under another subject, the mesh does not see the stream before it is complete.
+    hidden = f"RESTORING_{name}"
+    # A cluster removes the stream of a failed upload by its name and with a delay, which would hit this one.
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(CLEANUP_S):
+            while await client.streams(hidden):
+                await asyncio.sleep(POLL_S)
+    for unfinished in await client.streams(hidden):
+        await client.call(f"DELETE.{unfinished}")
+    config = head.config | {"subjects": [hidden]}
+    upload = await client.call(f"RESTORE.{name}", config=config, state=head.state)
+    while chunk := file.read(CHUNK_BYTES):
+        await client.send(upload.deliver_subject, chunk)
+    restored = await client.send(upload.deliver_subject, b"", RESTORE_S)
+    return int(restored.state["messages"])
 
 
 async def _wait_for_replicas(client: _Client, name: str, messages: int) -> None:
