@@ -82,7 +82,7 @@ class BatchDecoder:
 
     async def _converted(self, batch: Batch, intake: Intake) -> list[WorkItem]:
         route = batch.route
-        if batch.is_refilled and self._needs_order:
+        if batch.is_out_of_order or (batch.is_refilled and self._needs_order):
             batch = replace(batch, late=True)
         try:
             events, invalid = intake.events(batch, cache_values=self._cache_values)

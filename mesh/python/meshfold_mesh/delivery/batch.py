@@ -77,6 +77,15 @@ class Batch(msgspec.Struct, frozen=True):
     reports: tuple[tuple[bytes, bytes], ...] = ()
     #: What `ReaderOffset.producers` had before and after it.
     states: tuple[ProducerState, ProducerState] | None = None
+    #: For a batch from another site: when that site says it has stored it, but not after `stored_ns`.
+    home_ns: int = 0
+    #: Whether earlier batches of other routes of its site are missing, because a link has delayed them.
+    is_out_of_order: bool = False
+
+    @property
+    def first_stored_ns(self) -> int:
+        """When it was stored at its own site."""
+        return self.home_ns or self.stored_ns
 
     @property
     def has_reader_reports(self) -> bool:

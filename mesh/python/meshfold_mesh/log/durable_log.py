@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
@@ -579,6 +579,7 @@ class DurableLog:
         *,
         own: bool = True,
         progress: bool = False,
+        in_home_order: bool = False,
         counts_rejections: bool = True,
     ) -> LogReader:
         """Return a reader of the batches of up to 64 routes, which may have placeholders.
@@ -593,6 +594,7 @@ class DurableLog:
         :param progress: whether it also returns progress reports, each after the earlier events of its
             producer. A report may be repeated, but not because it is both in an outbox and at the broker.
             See also `Batch.reader_reports`
+        :param in_home_order: whether the routes of another site are read in the order in which it stored them
         :param counts_rejections: False if another reader is going to read the same frames
         """
         self.uses_shreddable_route |= any(map(self._rule.is_shreddable, routes))
@@ -608,6 +610,7 @@ class DurableLog:
             lasting=offset is not None,
             own=own,
             progress=progress,
+            in_home_order=in_home_order,
             counts_rejections=counts_rejections,
         )
         if offset is None or not own:
@@ -625,12 +628,17 @@ class DurableLog:
         return LogReader(broker, merged)
 
     async def stored_times(
-        self, routes: Sequence[Route[Any]], offset: ReaderOffset, *, own: bool
+        self,
+        routes: Sequence[Route[Any]],
+        offset: ReaderOffset,
+        input_time: Callable[[Batch], int],
+        *,
+        own: bool,
     ) -> StoredTimes:
         """Read the event times that are stored after an offset, which it changes. See `StoredTimes.read`."""
         reader = self.follow(routes, offset, own=own, counts_rejections=False)
         return await StoredTimes.read(
-            reader, self._me.clock.now_ms() * 10**6, lambda: self.policy_sync.is_online
+            reader, self._me.clock.now_ms() * 10**6, lambda: self.policy_sync.is_online, input_time
         )
 
     def batches(
@@ -642,6 +650,7 @@ class DurableLog:
         lasting: bool = False,
         own: bool = True,
         progress: bool = False,
+        in_home_order: bool = False,
         counts_rejections: bool = True,
     ) -> BrokerBatches:
         """Return a reader that verifies, decrypts and deduplicates entries. See `follow`."""
@@ -657,6 +666,7 @@ class DurableLog:
             lasting=lasting,
             reads_outboxes=own,
             progress=progress,
+            in_home_order=in_home_order,
         )
 
     async def state(self, route: Route[Any]) -> RouteState | None:

@@ -53,8 +53,8 @@ class EventRank(NamedTuple):
             batch.token - fencing_token(batch),
             batch.producer + batch.incarnation,
             seq,
-            capped_hlc(batch.hlc, batch.stored_ns),
-            None if window_ns is None else min(window_ns, batch.stored_ns),
+            capped_hlc(batch.hlc, batch.first_stored_ns),
+            None if window_ns is None else min(window_ns, batch.first_stored_ns),
         )
 
     def is_older_than(self, run: bytes, seq: int, hlc: int) -> bool:

@@ -216,6 +216,9 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     began_ns: int = 0
     #: by address: expired events that are in `missed`, and that no position has shown as missing yet
     unclaimed: dict[str, int] = {}
+    #: For a reader that holds frames back (`HomeOrder`): the last entry that it has read. Of those after
+    #: `stream_offset`, it has passed the frames before the last one of each producer.
+    read_ahead: StreamOffset = StreamOffset()
 
     def check_invariants(self) -> None:
         """Assert that the numbers of each source are valid, and that the counts are within their bounds."""
@@ -268,7 +271,11 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             # Entries can have the same time. Their numbers begin again if the broker loses its stream.
             if report.seq and (report.stored_ns, report.seq) <= (read.time_ns, read.seq):
                 return True
-        return report.hlc <= self.reports.get(report.route.addr.tag + report.producer, -1)
+        name = report.route.addr.tag + report.producer
+        is_read = 0 < report.seq <= self.read_ahead.seq and name in self.producers
+        if is_read and report.stored_ns < self.producers[name].stored_ns:
+            return True
+        return report.hlc <= self.reports.get(name, -1)
 
     def has(self, source: bytes, first: int, last: int, hlc: int = 0) -> bool:
         """Return whether the reader has all these numbers of a source.

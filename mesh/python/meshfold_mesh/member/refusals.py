@@ -40,6 +40,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_groups",
         "durable_generation",
         "durable_check",
+        "durable_changes",
         "durable_acknowledge",
         "durable_offset",
         "durable_trim",

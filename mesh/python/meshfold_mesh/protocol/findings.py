@@ -265,7 +265,10 @@ def _of_task_losses(report: Report) -> Iterator[Problem]:
             fix = "they stay in the route: to read them with a corrected type, use `meshfold consumer seek`"
             yield Problem(ProblemKind.TASKS, name, f"{task} invalid", text, fix, "warning")
         if "reordered" in row.recent_losses and (reordered := counters["reordered"]):
-            text = f"{name}: {task}: its results depend on the order of {reordered} events that were refilled"
+            text = (
+                f"{name}: {task}: its results depend on the order of {reordered} events that were refilled,"
+                " or that a link has delivered out of order"
+            )
             fix = "check the results with the taint ORDER_POSSIBLY_OUT_OF_ORDER, and those just before them"
             yield Problem(ProblemKind.TASKS, name, f"{task} reordered", text, fix, "warning")
 

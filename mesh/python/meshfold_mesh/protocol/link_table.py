@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import Final
 
@@ -11,7 +11,7 @@ from meshfold_mesh.protocol.site_names import MIRRORS
 from meshfold_mesh.protocol.store import SIZE_BYTES
 from meshfold_security.capability import pattern_covers
 
-__all__ = ("SITE", "LinkTable", "covers_for_site", "for_site")
+__all__ = ("SITE", "LinkTable", "covers_for_site", "for_all_sites", "for_site")
 
 #: The placeholder for the remote site's name in a pattern.
 SITE: Final = "{site}"
@@ -20,6 +20,12 @@ SITE: Final = "{site}"
 def for_site(patterns: Iterable[str], site: str) -> tuple[str, ...]:
     """Return the patterns with a site's name substituted. The name `*` stands for any site."""
     return tuple(pattern.replace(SITE, site) for pattern in patterns)
+
+
+def for_all_sites(patterns: Iterable[str]) -> Iterator[str]:
+    """Yield the patterns with a wildcard for each segment that contains the site name."""
+    for pattern in patterns:
+        yield ".".join("*" if SITE in token else token for token in pattern.split("."))
 
 
 def covers_for_site(patterns: Iterable[str], site: str, address: str) -> bool:

@@ -17,6 +17,7 @@ __all__ = (
     "address_of",
     "is_mirror",
     "mirror_of",
+    "origin_of",
 )
 
 #: The name prefix of the nodes that may run this mesh's links. The leader of the links election runs them.
@@ -44,6 +45,11 @@ def mirror_of(address: Address, site: str) -> Route[bytes]:
     A forwarded mirror keeps its name.
     """
     return Route(address if is_mirror(address.text) else address.at_site(site), Schema.bytes())
+
+
+def origin_of(channel: str) -> str:
+    """Return the site whose mirror a channel forwards, or an empty string for a route of its sender."""
+    return address_of(channel).rpartition(".")[2] if is_mirror(channel) else ""
 
 
 def account_of(address: str, node: str) -> str:

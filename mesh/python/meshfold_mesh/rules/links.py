@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from meshfold_core.model.registry import Action
-from meshfold_mesh.protocol.link_table import SITE, LinkTable
+from meshfold_mesh.protocol.link_table import SITE, LinkTable, for_all_sites
 from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.rules.verbs import EVENTS, route_pattern, spell
 from meshfold_security.capability import Capability
@@ -31,22 +31,16 @@ def carrying_permissions(table: LinkTable) -> Iterator[Capability]:
     """
     forwarding = Action.REPLAY_READ | Action.META_READ | Action.PAYLOAD_OPEN
     sending = Action.REPLAY_READ if table.blind else Action.REPLAY_READ | Action.META_READ
-    for pattern in _for_all(table.sends):
+    for pattern in for_all_sites(table.sends):
         yield Capability(forwarding if is_mirror(pattern) else sending, pattern)
 
 
 def serving_permissions(table: LinkTable) -> Iterator[Capability]:
     """Yield the capabilities that a node needs to make calls and fetch payloads for other sites."""
-    for pattern in _for_all(table.serves):
+    for pattern in for_all_sites(table.serves):
         yield Capability(Action.WRITE_REQUEST, pattern)
-    for pattern in _for_all(table.payloads):
+    for pattern in for_all_sites(table.payloads):
         yield Capability(Action.META_READ | Action.PAYLOAD_OPEN, pattern)
-
-
-def _for_all(patterns: tuple[str, ...]) -> Iterator[str]:
-    """Yield the patterns with a wildcard for each segment that contains the site name."""
-    for pattern in patterns:
-        yield ".".join("*" if SITE in token else token for token in pattern.split("."))
 
 
 def link_phrases(table: LinkTable) -> Iterator[str]:

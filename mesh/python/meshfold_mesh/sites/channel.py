@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from meshfold_mesh.log.offset import SequenceRanges
+from meshfold_mesh.log.reading.home_position import START, HomePosition
 from meshfold_mesh.sites.chunk_runs import OpenRun
 from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle, Shortened, StoredTotals
 
@@ -105,6 +106,10 @@ class Channel(msgspec.Struct):
     refused: str = ""
     #: see `Offer`
     has_history: bool = False
+    #: the position at home of the last entry that is in the channel (outgoing), or was stored in order
+    position: HomePosition = START
+    #: see `IncomingProgress`
+    owed: HomePosition | None = None
 
     @property
     def skips_values(self) -> bool:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -22,7 +23,8 @@ from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, is_retirement
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.frames import StoredFrame, StoredFrames
-from meshfold_mesh.log.reading.mirrored import unwrap
+from meshfold_mesh.log.reading.home_position import Completeness, HomeEntry, HomePosition
+from meshfold_mesh.log.reading.mirrored import MirroredBatch, unwrap
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
@@ -36,7 +38,7 @@ from meshfold_mesh.sites.messages import events_of
 from meshfold_security import Header
 from meshfold_security.epochs import unpack_vector
 
-__all__ = ("FrameCollector", "first_cursor")
+__all__ = ("CollectedFrame", "FrameCollector", "first_cursor")
 
 #: The collector stops adding frames to a result at this size.
 BUNDLE_BYTES: Final = 64 * 1024
@@ -52,9 +54,19 @@ class _Cursor(msgspec.Struct, array_like=True):
     skipped: int = 0
     #: expired events that can no longer show up as a gap
     claimed: int = 0
+    #: of a mirror: the last statement in it, after the position of its entry
+    stated: tuple[HomePosition, Completeness] | None = None
 
 
 _CURSOR: Final = Codec("link.cursor", _Cursor)
+
+
+class CollectedFrame(NamedTuple):
+    """An original frame."""
+
+    voucher: bytes
+    frame: bytes
+    home: HomeEntry
 
 
 def first_cursor(offset: ReaderOffset) -> bytes:
@@ -69,6 +81,7 @@ class FrameCollector:
 
     :param recipient: the name of the other site
     :param peer: the fingerprint of the other site, whose own frames are not sent back
+    :param on_read: called with the position of each entry that it reads
     """
 
     def __init__(
@@ -83,7 +96,9 @@ class FrameCollector:
         cursor: bytes,
         recipient: bytes,
         peer: str,
+        on_read: Callable[[HomePosition], object],
     ) -> None:
+        self._on_read = on_read
         self._cursor = _CURSOR.decode(cursor) if cursor else _Cursor()
         offset = self._cursor.store
         self._trust = trust
@@ -99,8 +114,8 @@ class FrameCollector:
         self._recipient = recipient
         self._peer = peer
         self._vouchers = Vouchers(voters)
-        #: frames with a valid signature, each with its entry and the voucher that it arrived with, if any
-        self._verified: list[tuple[StreamMessage, bytes, bytes]] = []
+        #: frames with a valid signature, each with its entry. Only those of a mirror have a voucher
+        self._verified: list[tuple[StreamMessage, CollectedFrame]] = []
         self._verified_bytes = 0
         #: that of the last frame with events. A progress report shares its voucher, and so its bundle
         self._schema_id = PROGRESS_SCHEMA
@@ -109,6 +124,16 @@ class FrameCollector:
     def cursor(self) -> bytes:
         """The position after the last frame that `collect` returned."""
         return _CURSOR.encode(self._cursor)
+
+    @property
+    def position(self) -> HomePosition:
+        """The last entry of this mesh's store that is before `cursor`."""
+        return HomePosition.of(self._cursor.store.stream_offset)
+
+    @property
+    def stated(self) -> tuple[HomePosition, Completeness] | None:
+        """The last statement in a mirror, after the position of its entry."""
+        return self._cursor.stated
 
     @property
     def skipped(self) -> int:
@@ -155,32 +180,43 @@ class FrameCollector:
         opener = self._sealing.opener
         header = Header.parse(frame)
         tag = header.sender_tag
+        position = HomePosition.of(entry.stream_offset)
+        self._on_read(position)
+        own = CollectedFrame(b"", frame, HomeEntry(position, entry.is_refilled))
         if is_retirement(header):
             opener.verify_stored(route.addr, frame, await self._log.proofs.voter(route.addr, tag), "none")
             # A site that was removed here may still reach the other site on another path.
             if not is_mirror(route.address):
-                self._verified.append((entry, b"", frame))
+                self._verified.append((entry, own))
         elif not is_mirror(route.address):
             writer = await self._log.proofs.writer(route.addr, tag, header.incarnation, entry)
             secrecy = await self._log.opener.accepted_secrecy(route, header)
             opener.verify_stored(route.addr, frame, writer, secrecy)
-            self._verified.append((entry, b"", frame))
+            self._verified.append((entry, own))
         elif (batch := await self._log.opener.take(stored, Action.REPLAY_READ, self._numbering)) is not None:
             mirrored = unwrap(batch.meta, batch.payload)
-            voucher = self._vouchers.check(mirrored.voucher)
-            if mirror_of(voucher.address, route.addr.variant).address != route.address:
-                raise FrameRejected("route", "the voucher is for a different route")
-            for inner in mirrored.frames if voucher.fingerprint != self._peer else ():
-                header, _ = opener.verify_stored(voucher.address, inner, voucher.producer, "none")
-                # Nobody could decrypt such a copy, and it would displace a valid copy that arrives on another
-                # path.
-                if unpack_vector(header.key_epochs) != voucher.vector:
-                    raise FrameRejected("epoch", "the voucher is for different key epochs")
-                self._verified.append((entry, voucher.raw, inner))
+            self._cursor.stated = position, mirrored.completeness
+            if mirrored.frames:
+                self._take_mirrored(entry, mirrored)
         self._verified_bytes += len(frame)
 
-    async def collect(self, linger_s: float, *, latest: bool) -> list[tuple[bytes, bytes]]:
-        """Return the next (voucher, frame) pairs, waiting up to `linger_s` for more after the first.
+    def _take_mirrored(self, entry: StreamMessage, mirrored: MirroredBatch) -> None:
+        route = self._route
+        voucher = self._vouchers.check(mirrored.voucher)
+        if mirror_of(voucher.address, route.addr.variant).address != route.address:
+            raise FrameRejected("route", "the voucher is for a different route")
+        if voucher.fingerprint == self._peer:
+            return
+        for frame, home in mirrored.with_entries():
+            header, _ = self._sealing.opener.verify_stored(voucher.address, frame, voucher.producer, "none")
+            # Nobody could decrypt such a copy, and it would displace a valid copy that arrives on another
+            # path.
+            if unpack_vector(header.key_epochs) != voucher.vector:
+                raise FrameRejected("epoch", "the voucher is for different key epochs")
+            self._verified.append((entry, CollectedFrame(voucher.raw, frame, home)))
+
+    async def collect(self, linger_s: float, *, latest: bool) -> list[CollectedFrame]:
+        """Return the next frames, waiting up to `linger_s` for more after the first.
 
         The list is empty if nothing arrives for a while. Raises the same errors as `LogReader.next` and
         `Vouchers.write`.
@@ -195,13 +231,13 @@ class FrameCollector:
         self._verified = []
         self._verified_bytes = 0
         state = await self._log.state(self._route) if latest and collected else None
-        new: list[tuple[bytes, bytes]] = []
+        new: list[CollectedFrame] = []
         groups = self._log.groups
         # One query for each writer covers all its entries here.
-        newest = {Header.parse(frame).sender_tag: entry for entry, theirs, frame in collected if not theirs}
+        newest = {Header.parse(own.frame).sender_tag: entry for entry, own in collected if not own.voucher}
         for writer, entry in newest.items():
             await groups.memberships(self._route.addr, writer, entry)
-        for entry, theirs, frame in collected:
+        for entry, (theirs, frame, home) in collected:
             header = Header.parse(frame)
             memberships = (
                 {} if theirs else await groups.memberships(self._route.addr, header.sender_tag, entry)
@@ -228,7 +264,7 @@ class FrameCollector:
                 self._refusals.reject(error.reason, self._route.text)
                 continue
             if self._is_new(header, self._vouchers.check(voucher).fingerprint):
-                new.append((voucher, frame))
+                new.append(CollectedFrame(voucher, frame, home))
         if new and self.caught_up:
             self._cursor.claimed = self._cursor.store.missed
         return new

@@ -7,7 +7,7 @@ it returns.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import groupby, islice
 from typing import Final
 
@@ -22,6 +22,7 @@ from meshfold_mesh.sites.messages import (
     STATEMENT,
     BundleFragment,
     ChannelReceipt,
+    CompleteUntil,
     Message,
     Offer,
     Problems,
@@ -35,6 +36,7 @@ from meshfold_mesh.sites.receiver import ChannelReceiver
 from meshfold_mesh.sites.rpc_messages import RpcMessage, RpcQueue, RpcReassembler
 from meshfold_mesh.sites.rules import ORDINARY, LinkRules
 from meshfold_mesh.sites.sender import WAITING_INTERVALS, ChannelSender
+from meshfold_mesh.sites.statement_sender import Collected, StatementSender
 from meshfold_security.tunnel import Tunnel, check_statement
 
 __all__ = ("BUDGET", "Endpoint", "Now")
@@ -56,6 +58,10 @@ class _Conversation:
         self.number = number
         self.receiver = receiver
         self.senders: dict[str, ChannelSender] = {}
+        self.statements = StatementSender(self.senders)
+        #: the rest of a statement, which has found no room, and whether one may be due
+        self.unsent: deque[CompleteUntil] = deque()
+        self.has_stated_all = False
         #: by route
         self.receipts: dict[str, ChannelReceipt] = {}
         self.urgent_rpcs = RpcQueue(urgent=True)
@@ -74,6 +80,7 @@ class Endpoint:
     :param new_id: returns 8 random bytes
     :param quota_bytes: see `ChannelReceiver`
     :param may_reply: see `Tunnel.greet`
+    :param collected: returns how far the outgoing channels are complete, by origin
     """
 
     def __init__(
@@ -87,7 +94,9 @@ class Endpoint:
         new_id: Callable[[], bytes],
         quota_bytes: int | None = None,
         may_reply: Callable[[bool], bool] = lambda is_newest: True,
+        collected: Callable[[], Mapping[str, Collected]] = dict,
     ) -> None:
+        self._collected = collected
         self._tunnel = tunnel
         self._journal = journal
         self._rules = rules
@@ -142,6 +151,8 @@ class Endpoint:
         elif isinstance(message, StoredReport):
             if sender := self._sender_of(message.channel):
                 sender.channel.held = message.held
+        elif isinstance(message, CompleteUntil):
+            conversation.receiver.take_statement(message)
         elif isinstance(message, Problems):
             self._totals.their_problems = message.problems
         elif (rpc := conversation.assembly.take(message, now.mono_ms)) is not None:
@@ -199,12 +210,14 @@ class Endpoint:
             self._prune_ms = now.mono_ms + self._rules.interval_ms
             self._prune()
         self._connection.start(now, online=online)
+        self._conversation.has_stated_all = False
         if self._connection.room_bytes(now, urgent=True):
             senders = sorted(self._allowed_senders(), key=self._rank_of)
             self._send_answers(now)
             self._send_fragments(deque([self._conversation.urgent_rpcs]), 1, now, urgent=True)
             self._send_offers(senders, now)
             self._send_channels(senders, now)
+            self._send_statements(now)
             self._send_offers(senders, now)
         out = self._connection.finish(now)
         self._journal.commit()
@@ -223,6 +236,7 @@ class Endpoint:
             not (conversation.receipts or conversation.urgent_rpcs or conversation.other_rpcs)
             and all(route in senders and senders[route].is_settled for route in self._journal.outgoing)
             and conversation.receiver.is_settled
+            and conversation.has_stated_all
             and conversation.told == self._problems(now)
         )
         return pause_ms if is_settled or not self.present(now) else min(pause_ms, soonest_ms)
@@ -284,6 +298,16 @@ class Endpoint:
         for sender in senders:
             if sender.is_offer_due(now.mono_ms) and self._may_control(now, needed=sender.needs_receipt):
                 self._sign(sender.offer(now.mono_ms), now)
+
+    def _send_statements(self, now: Now) -> None:
+        conversation = self._conversation
+        origins = list(self._collected().items())
+        while self._may_control(now) and (conversation.unsent or origins):
+            if conversation.unsent:
+                self._connection.send(conversation.unsent.popleft(), now)
+            else:
+                conversation.unsent += conversation.statements.due(*origins.pop())
+        conversation.has_stated_all = not (conversation.unsent or origins)
 
     def _sign(self, statement: Offer | ChannelReceipt, now: Now) -> None:
         self._connection.send(Signed(self._tunnel.sign(STATEMENT.encode(statement))), now)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Any, Final
 
 from meshfold_core.concurrency.tasks import all_of, wait_for_event
@@ -24,11 +24,12 @@ from meshfold_mesh.log.entry import (
     pack,
     unpack,
 )
+from meshfold_mesh.log.reading.home_position import START, Completeness, HomePosition, pack_entries
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.chunk_runs import fill_bundles
-from meshfold_mesh.sites.collector import FrameCollector, first_cursor
+from meshfold_mesh.sites.collector import CollectedFrame, FrameCollector, first_cursor
 from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.messages import IN_FLIGHT_MAX, Bundle, ends_batch, events_of
@@ -78,8 +79,13 @@ class ChannelExporter:
         self._rules = settings.rules
         #: the event loop time at which the channel had last caught up with the store
         self.caught_up_s = 0.0
-        #: by signer: the newest progress report, with its voucher, that waits until the channel stops lagging
-        self._reports: dict[bytes, tuple[bytes, bytes]] = {}
+        #: the same for the last time at which the broker said that it had nothing more
+        self.idle_s = 0.0
+        #: see `FrameCollector`. The channel has the entries up to here
+        self.position = START
+        self.stated: tuple[HomePosition, Completeness] | None = None
+        #: by signer: the newest progress report that waits until the channel stops lagging
+        self._reports: dict[bytes, CollectedFrame] = {}
 
     def _waits_in_store(self) -> bool:
         """Return whether new values should stay in the store, where snapshots replace them."""
@@ -111,6 +117,8 @@ class ChannelExporter:
             collector = self._collector(
                 route=self._route, cursor=channel.cursor, recipient=recipient, peer=peer
             )
+            self.position = collector.position
+            self.stated = collector.stated
             async with contextlib.aclosing(collector):
                 await self._wait_for_room(collector, working)
                 while self._backlog_bytes() < rules.retention_bytes:
@@ -153,8 +161,13 @@ class ChannelExporter:
         channel = self._channel
         collected = await collector.collect(self._rules.interval_s / 4, latest=channel.latest)
         events = channel.head.events
-        for voucher, group in groupby(self._thin_reports(collected), lambda pair: pair[0]):
-            self._append(voucher, [frame for _, frame in group])
+        for voucher, group in groupby(self._thin_reports(collected), lambda own: own.voucher):
+            self._append(voucher, list(group))
+        has_moved = self.position != collector.position
+        self.position = collector.position
+        self.stated = collector.stated
+        if collector.entries.is_open and collector.entries.is_idle and collector.caught_up:
+            self.idle_s = collector.entries.heard_at
         # A snapshot has the effect of the events that `latest` removes.
         skipped = 0 if channel.skips_values else collector.skipped
         if collected or skipped != channel.skipped:
@@ -163,41 +176,43 @@ class ChannelExporter:
         channel.unread = 0 if collector.caught_up else max(0, channel.unread - (channel.head.events - events))
         if collector.caught_up:
             self.caught_up_s = collector.entries.heard_at
-        if collected or collector.caught_up:
+        if collected or has_moved or collector.caught_up:
             working()
 
-    def _thin_reports(self, collected: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Return the pairs to append. Of a producer's reports during an outage, that is only the last."""
-        kept: list[tuple[bytes, bytes]] = []
-        for pair in collected:
-            header = Header.parse(pair[1])
+    def _thin_reports(self, collected: list[CollectedFrame]) -> list[CollectedFrame]:
+        """Return the frames to append. Of a producer's reports during an outage, that is only the last."""
+        kept: list[CollectedFrame] = []
+        for own in collected:
+            header = Header.parse(own.frame)
             if is_replaceable(header):
-                self._reports[header.sender_tag] = pair
+                self._reports[header.sender_tag] = own
             elif is_retirement(header):
                 # A report that followed it would reopen the origins of its producer.
-                kept += [*self._reports.values(), pair]
+                kept += [*self._reports.values(), own]
                 self._reports = {}
             elif header.schema_id == PROGRESS_SCHEMA and header.sender_tag in self._reports:
-                kept += [self._reports.pop(header.sender_tag), pair]
+                kept += [self._reports.pop(header.sender_tag), own]
             else:
-                kept.append(pair)
+                kept.append(own)
         if self._reports and self._journal.lag_ms(self._channel) <= REPORT_LAG_MS:
             kept += self._reports.values()
             self._reports = {}
         return kept
 
-    def _append(self, voucher: bytes, frames: list[bytes]) -> None:
+    def _append(self, voucher: bytes, collected: list[CollectedFrame]) -> None:
         channel = self._channel
         payloads = not self._channel.route.endswith(METADATA)
         if not payloads:
-            frames = [
-                split_frame(frame)[0] for frame in frames if Header.parse(frame).kind is FrameKind.EVENT
-            ]
-        for group in fill_bundles(frames):
+            events = (own for own in collected if Header.parse(own.frame).kind is FrameKind.EVENT)
+            collected = [own._replace(frame=split_frame(own.frame)[0]) for own in events]
+        entries = (own.home for own in collected)
+        for group in fill_bundles([own.frame for own in collected]):
             headers = [Header.parse(frame) for frame in group]
-            events = sum(events_of(header, payloads=payloads) for header in headers)
-            self._journal.append(channel, Bundle(events, voucher, pack(group)))
+            count = sum(events_of(header, payloads=payloads) for header in headers)
+            packed = pack_entries(islice(entries, len(group)))
+            self._journal.append(channel, Bundle(count, voucher, pack(group), packed))
             self._journal.end_run(channel, channel.open_run.add(headers))
+        channel.position = max([channel.position, *(own.home.position for own in collected)])
 
     async def acknowledge(self) -> None:
         """Notify producers of the events for which the remote site has signed a receipt, until cancelled."""

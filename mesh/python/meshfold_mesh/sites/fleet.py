@@ -16,6 +16,7 @@ from msgspec import structs
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.link_report import LinkSummary, summary_of
+from meshfold_mesh.protocol.link_table import for_all_sites
 from meshfold_mesh.protocol.links import LinkPlan
 from meshfold_mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ExpectedEntry, ListedRoute
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
@@ -25,6 +26,7 @@ from meshfold_mesh.sites.link import RETRY_S, PlannedEnd, SiteLink
 from meshfold_mesh.sites.parts import LinkParts
 from meshfold_mesh.sites.relay_access import RelayAccess
 from meshfold_mesh.sites.relay_client import RelayClient, RelayPlan, trusted_relays, with_servers
+from meshfold_mesh.sites.store_follower import StoreFollower
 from meshfold_security import Identity
 
 __all__ = ("LinkFleet",)
@@ -68,6 +70,10 @@ class LinkFleet:
         self._failures: dict[str, str] = {}
         self._routes: list[ListedRoute] = []
         self._lacking: set[str] = set()
+        self._store = StoreFollower(
+            parts.voter_client, lambda: parts.trust.book.grants_of(parts.me.identity.tag)
+        )
+        scope.spawn("following the store", self._store.run())
         scope.every("checking the grants", GRANT_S, self._check_grants)
         scope.every("finding routes", RETRY_S, self._find_routes)
         scope.spawn("checking the store", self._check_store())
@@ -108,6 +114,9 @@ class LinkFleet:
                     on_admitted=self._on_admitted,
                 )
             self._clients[relay_plan].tokens = tables[relay_plan.link, relay_plan.key_id].tokens
+        self._store.follow(
+            pattern for planned in wanted.values() for pattern in for_all_sites(planned.link.table.sends)
+        )
         for name, planned in wanted.items():
             if name not in self._managed:
                 client = self._clients[relay_of[name]]
@@ -141,6 +150,7 @@ class LinkFleet:
                                 self._clients[managed.client].relay,
                                 managed.planned,
                                 journal,
+                                self._store,
                             )
                         )
                         raise await failures.get()

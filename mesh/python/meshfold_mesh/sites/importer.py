@@ -14,12 +14,15 @@ from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.log import DurableLog, ProducerId, Retention, Sections
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, fill_entries
+from meshfold_mesh.log.reading.home_position import START
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.protocol.store import CheckResponse, DeclareResponse
 from meshfold_mesh.sites.channel import Channel
+from meshfold_mesh.sites.incoming_progress import IncomingProgress, StoredUntil
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.mirror import wrap
+from meshfold_mesh.sites.messages import Bundle
+from meshfold_mesh.sites.mirror import wrap, wrap_statement
 from meshfold_mesh.sites.mirror_space import MirrorSpace
 from meshfold_mesh.sites.rules import LinkRules
 from meshfold_security.voucher import Voucher
@@ -43,7 +46,9 @@ class ChannelImporter:
         channel: Channel,
         mirror: Route[Any],
         rules: LinkRules,
+        progress: IncomingProgress,
     ) -> None:
+        self._progress = progress
         self._log = log
         self._journal = journal
         self._channel = channel
@@ -131,7 +136,6 @@ class ChannelImporter:
     async def _store(self, declared: DeclareResponse, working: Callable[[], None]) -> None:
         channel = self._channel
         journal = self._journal
-        payloads = not self._channel.route.endswith(METADATA)
         # Readers deduplicate by the original frames, so the batches of a mirror only need unique numbers.
         producer_id = ProducerId.named("link", os.urandom(8))
         batches = 0
@@ -139,31 +143,75 @@ class ChannelImporter:
             if self._space.ask_in_s() == 0:
                 self._space.take(await self._log.proofs.state(self.mirror.address, ASK_S))
             number = journal.unstored(channel)
-            chain = channel.id
             if number is None:
                 working()
-                self.wake.clear()
-                await wait_for_event(self.wake, self._space.ask_in_s())
+                await self._wait(producer_id, declared)
                 continue
             bundles, bundle = journal.joined(channel, number)
             if self._takes_new_schema(bundle.voucher):
                 return
+            batches += await self._store_bundle(batches + 1, bundles, bundle, producer_id, declared)
+            working()
+
+    async def _wait(self, producer_id: ProducerId, declared: DeclareResponse) -> None:
+        """Wait for bundles. Store a statement without them if readers need one."""
+        channel = self._channel
+        progress = self._progress
+        self.wake.clear()
+        if not progress.is_due(channel):
+            await wait_for_event(self.wake, self._space.ask_in_s())
+            return
+        # The next batch of a busy route arrives sooner, and has the statement.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._rules.interval_s / 2):
+                while self._declared and self._journal.unstored(channel) is None:
+                    self.wake.clear()
+                    await self.wake.wait()
+                return
+        await self._log.wait_for_stamp(self.mirror)
+        async with progress.lock(channel):
+            own = StoredUntil(channel.done, channel.position, channel.owed)
+            statement = progress.statement(channel, own, is_full=True)
+            await self._append(wrap_statement(statement), producer_id, declared)
+            progress.stored(channel, own, statement)
+
+    async def _store_bundle(
+        self, number: int, bundles: range, bundle: Bundle, producer_id: ProducerId, declared: DeclareResponse
+    ) -> int:
+        """Store joined bundles as the batch with a number, and return the events that this counts as."""
+        channel = self._channel
+        chain = channel.id
+        progress = self._progress
+        after_gap = bool(channel.gaps) and bundles[0] == channel.done + 1
+        has_overtaken = bundles[0] > channel.done + 1
+        entries = bundle.home_entries
+        # A progress report may have waited for later entries.
+        in_order = [entry.position for entry in entries if bundle.events and not entry.has_overtaken]
+        owed = max([channel.owed or START, *(entry.position for entry in entries)])
+        own = StoredUntil(bundles[-1], max(in_order, default=channel.position), owed)
+        if has_overtaken:
+            own = StoredUntil(channel.done, channel.position, owed)
+        # The other routes must not wait for the keys of this one.
+        await self._log.wait_for_stamp(self.mirror)
+        async with progress.lock(channel):
+            statement = progress.statement(channel, own, is_full=False)
             try:
                 batch = wrap(
-                    batches + 1,
+                    number,
                     bundle,
-                    payloads=payloads,
-                    after_gap=bool(channel.gaps) and number == channel.done + 1,
-                    has_overtaken=number > channel.done + 1,
+                    payloads=not channel.route.endswith(METADATA),
+                    after_gap=after_gap,
+                    has_overtaken=has_overtaken,
+                    completeness=statement,
                 )
             except FrameRejected as error:
-                journal.totals.reject(error.reason)
-            else:
-                batches += batch.count
-                await self._append(batch, producer_id, declared)
+                self._journal.totals.reject(error.reason)
+                batch = wrap_statement(statement)
+            await self._append(batch, producer_id, declared)
             for stored in bundles if chain == channel.id else ():
-                journal.stored(channel, stored)
-            working()
+                self._journal.stored(channel, stored)
+            progress.stored(channel, own, statement)
+        return batch.count
 
     async def _append(self, batch: Sections, producer_id: ProducerId, declared: DeclareResponse) -> None:
         log = self._log

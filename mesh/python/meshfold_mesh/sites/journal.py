@@ -18,13 +18,14 @@ from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.sqlite import connect, typed_errors
 from meshfold_mesh.log.entry import unpack
+from meshfold_mesh.log.reading.home_position import START, HomePosition
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.chunk_runs import RUN_MAX
 from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle
 from meshfold_mesh.sites.rules import Budget
 from meshfold_security import Header
 
-__all__ = ("CHANNELS_MAX", "LinkJournal", "LinkTotals", "open_journal")
+__all__ = ("CHANNELS_MAX", "LinkJournal", "LinkTotals", "StatedProgress", "open_journal")
 
 #: The maximum routes in each direction.
 CHANNELS_MAX: Final = 256
@@ -48,6 +49,13 @@ CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 _CHANNEL: Final = Codec("link.channel", Channel)
 _BUNDLE: Final = Codec("link.bundle", Bundle)
 _OFFSET: Final = Codec("link.channel_offset", ChannelOffset)
+
+
+class StatedProgress(msgspec.Struct, array_like=True):
+    """The sum of the peer's `CompleteUntil` messages about one origin."""
+
+    until: HomePosition = START
+    routes: dict[str, int | None] = {}
 
 
 class LinkTotals(msgspec.Struct):
@@ -79,6 +87,8 @@ class LinkTotals(msgspec.Struct):
     #: the journal's clock and the wall clock at the last save
     clock_ms: int = 0
     saved_ms: int = 0
+    #: by origin
+    progress: dict[str, StatedProgress] = {}
 
     def reject(self, reason: str) -> None:
         """Count a rejected message."""
@@ -94,7 +104,7 @@ def _is_well_formed(bundle: Bundle) -> bool:
             Header.parse(frame)
     except FrameRejected:
         return False
-    return True
+    return bool(bundle.entries and bundle.home_entries)
 
 
 class LinkJournal:
@@ -309,7 +319,8 @@ class LinkJournal:
             bundles.append(bundle)
         events = sum(bundle.events for bundle in bundles)
         frames = b"".join(bundle.frames for bundle in bundles)
-        return range(first, first + len(bundles)), Bundle(events, bundles[0].voucher, frames)
+        entries = b"".join(bundle.entries for bundle in bundles)
+        return range(first, first + len(bundles)), Bundle(events, bundles[0].voucher, frames, entries)
 
     def stored(self, channel: Channel, number: int) -> None:
         """Record that a bundle is in the mesh's store."""
@@ -327,6 +338,7 @@ class LinkJournal:
         self._db.execute("UPDATE overtaking SET stored = 0 WHERE channel = ?", (channel.key,))
         channel.done = channel.floor.bundles
         channel.entries = []
+        channel.position = START
 
     def restart(self, channel: Channel, channel_id: bytes, floor: ChannelOffset) -> int:
         """Continue the channel from `floor`.

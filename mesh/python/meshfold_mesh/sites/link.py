@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 from msgspec import structs
@@ -25,13 +25,15 @@ from meshfold_mesh.protocol.limits import REPLAYED_HANDSHAKES, SITE_HANDSHAKES, 
 from meshfold_mesh.protocol.link_report import LinkReport
 from meshfold_mesh.protocol.link_table import LinkTable
 from meshfold_mesh.protocol.links import LinkedSite, PlannedLink
-from meshfold_mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
+from meshfold_mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of, origin_of
 from meshfold_mesh.protocol.store import ListedRoute
 from meshfold_mesh.sites.exchange import SiteExchange
 from meshfold_mesh.sites.exporter import ChannelExporter
 from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.importer import ChannelImporter
+from meshfold_mesh.sites.incoming_progress import IncomingProgress
 from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal
+from meshfold_mesh.sites.outgoing_progress import OutgoingProgress
 from meshfold_mesh.sites.parts import LinkParts
 from meshfold_mesh.sites.receiver import BEHIND
 from meshfold_mesh.sites.relay_connection import RelayConnection
@@ -39,6 +41,7 @@ from meshfold_mesh.sites.report import describe
 from meshfold_mesh.sites.rpc_messages import RpcMessage
 from meshfold_mesh.sites.rules import covered
 from meshfold_mesh.sites.running_end import RunningEnd
+from meshfold_mesh.sites.store_follower import StoreFollower
 from meshfold_security import Identity
 from meshfold_security.tunnel import LinkKey, Tunnel
 
@@ -81,6 +84,7 @@ class SiteLink:
         relay: RelayConnection,
         planned: PlannedEnd,
         journal: LinkJournal,
+        store: StoreFollower,
     ) -> None:
         link, site = planned
         self._parts = parts
@@ -108,6 +112,11 @@ class SiteLink:
         self._journal_budget = budgets.create(replace(SITE_JOURNAL, amount=_journal_quota_bytes(link.table)))
         self._handshakes = budgets.create(SITE_HANDSHAKES)
         self._replayed_handshakes = budgets.create(REPLAYED_HANDSHAKES)
+        self._sends = lru_cache(4 * CHANNELS_MAX)(self._is_sent)
+        self._incoming = IncomingProgress(journal, site.name, link.table.offline_max_s, self._accepts)
+        self._outgoing = OutgoingProgress(store, self.exporters, self._carries, lambda: self.end.wake())
+        store.watchers.append(self._outgoing.on_changes)
+        scope.defer(partial(store.watchers.remove, self._outgoing.on_changes))
         self.end = RunningEnd(
             scope,
             parts.me.clock,
@@ -127,6 +136,7 @@ class SiteLink:
             on_step=self._after_step,
             quota_bytes=self._journal_budget.limit_of(self.party),
             may_reply=self._may_reply,
+            collected=self._outgoing.collected,
         )
         self.exchange = SiteExchange(scope, parts.me.clock, budgets, site.name, self.end.post)
 
@@ -164,6 +174,18 @@ class SiteLink:
     def sends(self, address: str) -> bool:
         """Whether the rules send a route to the other site."""
         return selects(self._rules.routes, address)
+
+    def _is_sent(self, channel: str) -> bool:
+        is_own = is_mirror(channel) and origin_of(channel) == self.name
+        return not channel.endswith(METADATA) and not is_own and self.sends(channel)
+
+    def _carries(self, channel: str) -> bool:
+        """Whether a route has a channel with its payloads, or is going to get one."""
+        outgoing = self.journal.outgoing
+        return self._sends(channel) and (channel in outgoing or len(outgoing) < CHANNELS_MAX)
+
+    def _accepts(self, channel: str) -> bool:
+        return not channel.endswith(METADATA) and self.refusal(channel) in ("", NO_GRANT)
 
     def lacks_grant(self) -> bool:
         """Whether this node lacks a grant to send or store a route that the rules specify."""
@@ -232,7 +254,7 @@ class SiteLink:
         """Start exporting each of these durable routes that the rules select and that is not exported yet."""
         for listed in routes:
             text = listed.address
-            if text in self.exporters or not self.sends(text) or _parse(text).site == self.name:
+            if text in self.exporters or not self._sends(text):
                 continue
             # The declaration may change while the link runs, so the policy alone decides about plaintext.
             route = Route(_parse(text), Schema.bytes(), "none")
@@ -256,7 +278,9 @@ class SiteLink:
             latest=has_snapshots(delivery),
             has_history=delivery == HISTORY_AND_LATEST,
         )
-        exporter = self.exporters[name] = self._parts.exporter(journal, channel, route, self.settings)
+        exporter = self.exporters[name] = self._parts.exporter(
+            journal, channel, route, self.settings, self._outgoing.want
+        )
         self._keep(f"sending {route.text}{suffix}", exporter.fill)
         if not suffix and not is_mirror(name):
             self.scope.spawn(f"acknowledging {route.text}", exporter.acknowledge())
@@ -275,11 +299,15 @@ class SiteLink:
             if name not in self.importers:
                 address = _parse(address_of(name))
                 mirror = mirror_of(address, self.name)
-                importer = ChannelImporter(self._parts.durable.log, journal, channel, mirror, self._rules)
+                importer = ChannelImporter(
+                    self._parts.durable.log, journal, channel, mirror, self._rules, self._incoming
+                )
                 self.importers[name] = importer
                 self._keep(f"storing {name.replace(address.text, address.short)}", importer.run)
-            elif channel.done < channel.head.bundles or (
-                channel.early.numbers.ranges and journal.unstored(channel)
+            elif (
+                channel.done < channel.head.bundles
+                or (channel.early.numbers.ranges and journal.unstored(channel))
+                or self._incoming.is_due(channel)
             ):
                 self.importers[name].wake.set()
 

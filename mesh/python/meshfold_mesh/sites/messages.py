@@ -8,10 +8,12 @@ from typing import Annotated, Any, Final, NamedTuple, cast
 
 import msgspec
 
+from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, is_for_reader
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, is_for_reader, unpack
+from meshfold_mesh.log.reading.home_position import HomeEntry, HomePosition, unpack_entries
 from meshfold_mesh.sites.rules import Budget
 from meshfold_security.frame import Flags, Header
 
@@ -24,6 +26,8 @@ __all__ = (
     "PROBLEMS_MAX",
     "PROBLEM_CHARACTERS_MAX",
     "RANGES_MAX",
+    "STATED_MAX",
+    "STATED_ROUTES_MAX",
     "STATEMENT",
     "VOUCHERS_MAX",
     "VOUCHER_BYTES_MAX",
@@ -32,6 +36,7 @@ __all__ = (
     "BundleTrailer",
     "ChannelOffset",
     "ChannelReceipt",
+    "CompleteUntil",
     "Message",
     "Number",
     "Offer",
@@ -63,6 +68,9 @@ FRAGMENT_BYTES_MIN: Final = 512
 #: The maximum problems that an end reports to its peer, and the maximum length of each subject and message.
 PROBLEMS_MAX: Final = 10
 PROBLEM_CHARACTERS_MAX: Final = 300
+#: The routes in one `CompleteUntil`, and the routes and origins that a receiver keeps of them.
+STATED_ROUTES_MAX: Final = 16
+STATED_MAX: Final = 1024
 #: The minimum size that a bundle counts as, so that the remote site cannot fill the disk with tiny bundles.
 BUNDLE_BYTES_MIN: Final = 512
 
@@ -80,11 +88,21 @@ class Bundle(msgspec.Struct, frozen=True, array_like=True):
     voucher: Annotated[bytes, msgspec.Meta(max_length=VOUCHER_BYTES_MAX)]
     #: the frames, joined by `entry.pack`
     frames: Annotated[bytes, msgspec.Meta(min_length=1, max_length=FRAMES_BYTES_MAX)]
+    #: where each was stored at home; see `pack_entries`
+    entries: Annotated[bytes, msgspec.Meta(max_length=FRAMES_BYTES_MAX)] = b""
 
     @property
     def size_bytes(self) -> int:
         """The size that counts against limits and quotas."""
-        return max(len(self.voucher) + len(self.frames), BUNDLE_BYTES_MIN)
+        return max(len(self.voucher) + len(self.frames) + len(self.entries), BUNDLE_BYTES_MIN)
+
+    @property
+    def home_entries(self) -> list[HomeEntry]:
+        """The entry of each frame. It is empty if the bundle is malformed."""
+        try:
+            return unpack_entries(self.entries, len(unpack(self.frames)))
+        except FrameRejected:
+            return []
 
 
 def short_voucher(voucher: bytes) -> bytes:
@@ -114,8 +132,10 @@ class ChannelOffset(msgspec.Struct, frozen=True, array_like=True):
 
     def after(self, bundle: Bundle) -> ChannelOffset:
         """Return the offset after appending `bundle`."""
-        sizes = struct.pack(">II", bundle.events, len(bundle.voucher))
-        digest = hashlib.sha256(self.digest + sizes + bundle.voucher + bundle.frames).digest()
+        sizes = struct.pack(">III", bundle.events, len(bundle.voucher), len(bundle.entries))
+        digest = hashlib.sha256(
+            self.digest + sizes + bundle.voucher + bundle.entries + bundle.frames
+        ).digest()
         return ChannelOffset(
             self.bundles + 1, self.events + bundle.events, self.size_bytes + bundle.size_bytes, digest
         )
@@ -184,10 +204,11 @@ class BundleTrailer(NamedTuple):
     voucher_bytes: Annotated[int, msgspec.Meta(ge=0, le=VOUCHER_BYTES_MAX)]
     #: the first and last number of the bundle's run, if readers may receive it before earlier bundles
     overtakes: tuple[Number, Number] | None
+    entries_bytes: Annotated[int, msgspec.Meta(ge=0, le=FRAMES_BYTES_MAX)] = 0
 
 
 class BundleFragment(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A slice of a bundle's frames followed by its voucher. Bundles are numbered from 1."""
+    """A slice of a bundle's frames, entries and voucher. Bundles are numbered from 1."""
 
     channel: _ChannelId
     number: Number
@@ -235,7 +256,21 @@ class RpcFragment(msgspec.Struct, frozen=True, array_like=True, tag=8):
     deadline_ms: Number | None
 
 
-Message = Signed | BundleFragment | StoredReport | Problems | RpcFragment
+class CompleteUntil(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    """The sender's statement about the entries of one origin, up to a position at home."""
+
+    #: see `origin_of`
+    origin: _Text
+    #: By route: the bundles that have these entries, or None if some have yet to be sent. It has only the
+    #: changes. A route that was never named has no entries.
+    routes: Annotated[dict[_Text, Number | None], msgspec.Meta(max_length=STATED_ROUTES_MAX)]
+    #: None if the next message continues the statement
+    until: HomePosition | None
+    #: whether the receiver has to discard the numbers that it has
+    is_first: bool = False
+
+
+Message = Signed | BundleFragment | StoredReport | Problems | RpcFragment | CompleteUntil
 
 MESSAGES: Final = Codec("link.messages", list[Message])
 STATEMENT: Final = Codec[Offer | ChannelReceipt]("link.statement", cast(Any, Offer | ChannelReceipt))

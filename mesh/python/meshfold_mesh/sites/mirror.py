@@ -9,11 +9,12 @@ import hashlib
 
 from meshfold_mesh.log import Sections
 from meshfold_mesh.log.entry import is_progress, unpack
+from meshfold_mesh.log.reading.home_position import Completeness, unpack_entries
 from meshfold_mesh.log.reading.mirrored import MIRRORED_BATCH, MIRRORED_PAYLOADS, MirroredBatch
 from meshfold_mesh.sites.messages import Bundle
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
 
-__all__ = ("split_frame", "wrap")
+__all__ = ("split_frame", "wrap", "wrap_statement")
 
 
 def split_frame(frame: bytes) -> tuple[bytes, bytes]:
@@ -28,16 +29,32 @@ def split_frame(frame: bytes) -> tuple[bytes, bytes]:
     return frame[:middle] + (payload and hashlib.sha256(payload).digest()) + frame[-SIGNATURE_BYTES:], payload
 
 
+def wrap_statement(completeness: Completeness) -> Sections:
+    """Return a mirror batch without frames, which is a progress report."""
+    meta = MirroredBatch(b"", [], after_gap=False, completeness=completeness)
+    return Sections(1, 0, MIRRORED_BATCH.encode(meta), MIRRORED_PAYLOADS.encode([]))
+
+
 def wrap(
-    number: int, bundle: Bundle, *, payloads: bool, after_gap: bool = False, has_overtaken: bool = False
+    number: int,
+    bundle: Bundle,
+    *,
+    payloads: bool,
+    after_gap: bool = False,
+    has_overtaken: bool = False,
+    completeness: Completeness | None = None,
 ) -> Sections:
     """Return the mirror batch for a bundle. One with nothing but progress reports is itself a report.
 
     :param payloads: whether the bundle's frames include their payloads
-    :raises FrameRejected: if the bundle has no frames
+    :raises FrameRejected: if the bundle has no frames, or their entries do not match them
     """
     parts = [split_frame(frame) if payloads else (frame, b"") for frame in unpack(bundle.frames)]
-    meta = MirroredBatch(bundle.voucher, [frame for frame, _ in parts], after_gap, has_overtaken)
+    unpack_entries(bundle.entries, len(parts))
+    frames = [frame for frame, _ in parts]
+    meta = MirroredBatch(
+        bundle.voucher, frames, after_gap, has_overtaken, bundle.entries, completeness or Completeness()
+    )
     has_events = not all(is_progress(frame) for frame, _ in parts)
     return Sections(
         number if has_events else 1,

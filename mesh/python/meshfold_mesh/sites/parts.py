@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from meshfold_core.model.route import Route
+from meshfold_mesh.log.reading.home_position import HomePosition
 from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
@@ -92,9 +93,14 @@ class LinkParts:
     show_links: Callable[[Callable[[Identity], list[LinkSummary]]], None]
 
     def exporter(
-        self, journal: LinkJournal, channel: Channel, route: Route[Any], settings: LinkSettings
+        self,
+        journal: LinkJournal,
+        channel: Channel,
+        route: Route[Any],
+        settings: LinkSettings,
+        on_read: Callable[[HomePosition], object],
     ) -> ChannelExporter:
-        """Create the exporter for one channel of a link."""
+        """Create the exporter for one channel of a link. See `FrameCollector` for `on_read`."""
         log = self.durable.log
         collector = partial(
             FrameCollector,
@@ -103,6 +109,7 @@ class LinkParts:
             refusals=self.diagnostics.refusals,
             voters=self.voter_client,
             log=log,
+            on_read=on_read,
         )
         return ChannelExporter(
             directory=self.trust.directory,

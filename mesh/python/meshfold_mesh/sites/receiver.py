@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from msgspec import structs
+
 from meshfold_core.errors import FrameRejected
+from meshfold_mesh.protocol.site_names import origin_of
 from meshfold_mesh.sites.channel import Channel, Gap, Statement
-from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal
+from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal, StatedProgress
 from meshfold_mesh.sites.messages import (
     FRAGMENT_BYTES_MIN,
     FRAMES_BYTES_MAX,
     IN_FLIGHT_BYTES_MAX,
     RANGES_MAX,
+    STATED_MAX,
     VOUCHER_BYTES_MAX,
     VOUCHERS_MAX,
     Bundle,
@@ -20,6 +24,7 @@ from meshfold_mesh.sites.messages import (
     BundleTrailer,
     ChannelOffset,
     ChannelReceipt,
+    CompleteUntil,
     Offer,
     StoredReport,
     StoredTotals,
@@ -175,6 +180,20 @@ class ChannelReceiver:
             channel.missed = min(SUM_MAX, channel.missed + max(0, offer.floor.events - arrived))
             channel.gaps = [*channel.gaps, Gap(head, statement)][-GAPS_MAX:]
 
+    def take_statement(self, message: CompleteUntil) -> None:
+        """Record how far the sender's routes are complete.
+
+        :raises FrameRejected: with reason `limit` if it names more routes than a link can have
+        """
+        progress = self._journal.totals.progress
+        known = StatedProgress() if message.is_first else progress.get(message.origin, StatedProgress())
+        routes = {name: bundles for name, bundles in (known.routes | message.routes).items() if bundles != 0}
+        others = sum(1 + len(other.routes) for origin, other in progress.items() if origin != message.origin)
+        if others + len(routes) >= STATED_MAX or any(origin_of(name) != message.origin for name in routes):
+            progress.pop(message.origin, None)
+            raise FrameRejected("limit", "a statement about too many routes, or those of another origin")
+        progress[message.origin] = StatedProgress(message.until or known.until, routes)
+
     def take(self, fragment: BundleFragment) -> None:
         """Accept a fragment.
 
@@ -203,10 +222,12 @@ class ChannelReceiver:
 
     def _take_bundle(self, channel: Channel, number: int, data: bytes, closing: BundleTrailer) -> None:
         journal = self._journal
-        frames_bytes = len(data) - closing.voucher_bytes
-        if not 0 < frames_bytes <= FRAMES_BYTES_MAX:
+        voucher_at = len(data) - closing.voucher_bytes
+        entries_at = voucher_at - closing.entries_bytes
+        if entries_at <= 0 or voucher_at > FRAMES_BYTES_MAX:
             raise FrameRejected("limit", "a bundle without frames, or with too many")
-        bundle = self._complete(channel, Bundle(closing.events, data[frames_bytes:], data[:frames_bytes]))
+        parts = data[voucher_at:], data[:entries_at], data[entries_at:voucher_at]
+        bundle = self._complete(channel, Bundle(closing.events, *parts))
         if bundle is None or not self._fits(channel, number):
             return
         if number > channel.head.bundles + 1 and self._exceeds(EARLY_SHARE):
@@ -240,7 +261,7 @@ class ChannelReceiver:
         short = short_voucher(bundle.voucher)
         if len(bundle.voucher) == len(short):
             voucher = known.get(bundle.voucher)
-            return None if voucher is None else Bundle(bundle.events, voucher, bundle.frames)
+            return None if voucher is None else structs.replace(bundle, voucher=voucher)
         known[short] = known.pop(short, bundle.voucher)
         if len(known) > 2 * VOUCHERS_MAX:
             del known[next(iter(known))]

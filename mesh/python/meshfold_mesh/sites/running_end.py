@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -17,6 +17,7 @@ from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.relay_connection import RelayConnection
 from meshfold_mesh.sites.rpc_messages import RpcMessage
 from meshfold_mesh.sites.rules import LinkRules
+from meshfold_mesh.sites.statement_sender import Collected
 from meshfold_mesh.sites.window import WINDOW_BYTES_MAX
 from meshfold_security.tunnel import Tunnel
 
@@ -32,7 +33,7 @@ STEP_S: Final = 0.01
 class RunningEnd:
     """Runs one end until its scope closes. A journal error fails the scope.
 
-    :param may_leave: see `Endpoint`, also for `refusal`, `quota_bytes` and `may_reply`
+    :param may_leave: see `Endpoint`, also for `refusal`, `quota_bytes`, `may_reply` and `collected`
     :param on_rpc: called with each RPC message from the peer
     :param on_step: called after each commit of the journal
     """
@@ -52,6 +53,7 @@ class RunningEnd:
         on_step: Callable[[], object],
         quota_bytes: int | None = None,
         may_reply: Callable[[bool], bool] = lambda is_newest: True,
+        collected: Callable[[], Mapping[str, Collected]] = dict,
     ) -> None:
         journal.run_clock(clock.mono_ms)
         self._clock = clock
@@ -68,6 +70,7 @@ class RunningEnd:
             new_id=partial(os.urandom, 8),
             quota_bytes=quota_bytes,
             may_reply=may_reply,
+            collected=collected,
         )
         self._woken = asyncio.Event()
         self._inbox: deque[bytes] = deque()

@@ -66,7 +66,7 @@ class _OutgoingBundle:
     """The bundle whose fragments are being sent."""
 
     number: int
-    #: its frames, and then its voucher
+    #: its frames, their entries, and its voucher
     data: bytes
     closing: BundleTrailer
     offset: int
@@ -114,6 +114,15 @@ class ChannelSender:
         self._leaving: _OutgoingBundle | None = None
         #: the partial bundle that the receiver held when it opened the channel
         self._begun = PartialBundle()
+        #: no frame that the receiver may have is after this position at home
+        self.sent_position = channel.position
+
+    @property
+    def has_sent_all(self) -> bool:
+        """Whether the receiver has every bundle, or they are in flight."""
+        if not self._open or self._leaving or self._lost:
+            return False
+        return self._passed.ranges[0][1] >= self.channel.head.bundles
 
     @property
     def _has_news(self) -> bool:
@@ -263,7 +272,7 @@ class ChannelSender:
         offset = leaving.offset
         data = leaving.data[offset : offset + room_bytes]
         leaving.offset += len(data)
-        frames_bytes = len(leaving.data) - leaving.closing.voucher_bytes
+        frames_bytes = len(leaving.data) - leaving.closing.voucher_bytes - leaving.closing.entries_bytes
         if leaving.is_repair:
             self._journal.totals.repair_bytes += len(data)
         if leaving.offset < len(leaving.data):
@@ -313,7 +322,8 @@ class ChannelSender:
         # accepted.
         elif number not in self._flights:
             voucher = short
-        data = bundle.frames + voucher
+        data = bundle.frames + bundle.entries + voucher
+        self.sent_position = max([self.sent_position, *(entry.position for entry in bundle.home_entries)])
         begun = self._begun
         self._begun = PartialBundle()
         resumes = (
@@ -325,7 +335,7 @@ class ChannelSender:
         # A progress report must not overtake the events before it.
         may_overtake = self._newest_first and not _has_only_reports(bundle)
         overtakes = self._journal.run_of(channel, number) if may_overtake else None
-        closing = BundleTrailer(bundle.events, len(voucher), overtakes)
+        closing = BundleTrailer(bundle.events, len(voucher), overtakes, len(bundle.entries))
         is_repair = bool(channel.sent.leading(number, number))
         return _OutgoingBundle(number, data, closing, begun.size_bytes if resumes else 0, is_repair)
 

@@ -145,7 +145,9 @@ class HandlerInputs:
 
     def _follow(self) -> LogReader:
         if self.log_reader is None:
-            self.log_reader = self._context.log.follow([self._route], self._read, own=self._reads_outboxes)
+            self.log_reader = self._context.log.follow(
+                [self._route], self._read, own=self._reads_outboxes, in_home_order=True
+            )
             self.log_reader.deduplicator.on_forged_key = self._drop_forged
         return self.log_reader
 

@@ -66,9 +66,15 @@ def _overlap(first: Sequence[tuple[int, int]], second: Sequence[tuple[int, int]]
     return ranges
 
 
+def _progress(offset: ReaderOffset) -> tuple[int, int]:
+    """While a reader holds frames back, only its producers advance."""
+    times = sum(known.hlc for known in offset.producers.values()) if offset.read_ahead.seq else 0
+    return max(offset.stream_offset.time_ns, offset.since_ns or 0), times
+
+
 def common_offset(offsets: Sequence[ReaderOffset]) -> ReaderOffset:
     """Return an offset that covers only the events that all of these offsets cover."""
-    slowest = min(offsets, key=lambda offset: max(offset.stream_offset.time_ns, offset.since_ns or 0))
+    slowest = min(offsets, key=_progress)
     sources: dict[bytes, SequenceRanges] = {}
     for source, seen in slowest.sources.items():
         ranges = seen.ranges

@@ -20,6 +20,7 @@ from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.shared_reader import ReaderPool
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, items_by_partition
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.input_time import input_time_of
 from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
@@ -48,6 +49,7 @@ class LocalPartitions:
         inputs = partitioner.inputs
         self.partitioner = partitioner
         self.now_ms = now_ms
+        self._input_time = input_time_of(inputs)
         self.samples = KeySamples(partitioner)
         self.commit_interval = CommitInterval()
         self._new_pool = partial(
@@ -100,7 +102,8 @@ class LocalPartitions:
         shares, letters = items_by_partition(keyed, partitioner.partitions)
         report = None
         if usable and partitioner.reads_progress:
-            report = events_report([event for part in usable for event in part.events], batch.stored_ns)
+            events = [event for part in usable for event in part.events]
+            report = events_report(events, self._input_time(batch))
         is_for_all = bool(
             letters or batch.missed or batch.recovered or batch.late or batch.has_reader_reports
         )

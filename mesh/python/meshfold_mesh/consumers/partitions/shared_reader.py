@@ -25,6 +25,7 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.partitions.assignment import event_numbers
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_batches
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.input_time import input_time_of
 from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.log.reading.unread_events import (
@@ -107,7 +108,7 @@ class ReaderPool:
         """Return a task for `DurableLog.stored_times`. Partitions that ask at the same time share it."""
         since_ns = max(offset.stream_offset.time_ns, offset.since_ns or 0)
         if self._times is None or self._times[0] > since_ns or self._times[1].done():
-            reading = self.log.stored_times(self.inputs, offset, own=False)
+            reading = self.log.stored_times(self.inputs, offset, input_time_of(self.inputs), own=False)
             self._times = since_ns, self.scope.spawn("reading the times of the input", reading)
         return self._times[1]
 
@@ -128,7 +129,9 @@ class SharedReader:
     def __init__(self, pool: ReaderPool, offset: ReaderOffset, seeker: Seeker | None = None) -> None:
         self._pool = pool
         self._now = pool.scope.loop.time
-        self.log_reader = pool.log.follow(pool.inputs, offset, own=False, progress=pool.progress)
+        self.log_reader = pool.log.follow(
+            pool.inputs, offset, own=False, progress=pool.progress, in_home_order=True
+        )
         self.seeker = seeker
         self.members: list[ReaderMember] = []
         #: a batch that is in the offset, and in no queue yet

@@ -207,7 +207,11 @@ class GraphDefinition(TaskDefinition):
         offset = graph.start_offset()
         if context.partitions is None:
             log_reader = context.log.follow(
-                spec.inputs, offset, own=checkpoints.is_local, progress=spec.reads_progress
+                spec.inputs,
+                offset,
+                own=checkpoints.is_local,
+                progress=spec.reads_progress,
+                in_home_order=True,
             )
             return UnpartitionedInputs(context, graph, log_reader, seeker)
         reader = context.partitions.open(int(self.name.task), checkpoints.state.parts, offset, seeker)

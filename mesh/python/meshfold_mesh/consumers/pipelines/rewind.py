@@ -61,8 +61,14 @@ class Rewind(msgspec.Struct, array_like=True):
             self.since_ns = None if other.since_ns is None else min(self.since_ns, other.since_ns)
 
     def has_unread_reports(self, read: ReaderOffset) -> bool:
-        """Return whether a reader has not reached a progress report that the task had read from an outbox."""
-        return any(read.reports.get(name, -1) < hlc for name, hlc in self.passed.reports.items())
+        """Return whether a reader lacks a progress report that the task had read beyond its stream offset."""
+        passed = self.passed
+        ahead = passed.producers.items() if passed.read_ahead.seq > passed.stream_offset.seq else ()
+        return any(read.reports.get(name, -1) < hlc for name, hlc in passed.reports.items()) or any(
+            known.stored_ns > passed.stream_offset.time_ns
+            and (name not in read.producers or read.producers[name].stored_ns < known.stored_ns)
+            for name, known in ahead
+        )
 
     def _addresses(self, inputs: Sequence[Route[Any]]) -> dict[bytes, str]:
         """Return the addresses of the inputs and of their passed matches, by tag."""

@@ -64,7 +64,7 @@ class SupersededInputs:
         record = self._record(batch, route)
         if record is None or record.superseded_ns == NEVER:
             return content
-        return limit_report(content, record.superseded_ns, batch.stored_ns)
+        return limit_report(content, record.superseded_ns, self._graph.input_time(batch))
 
     def apply(self) -> int:
         """Apply all known rewinds, because the task replays its inputs.

@@ -38,6 +38,7 @@ from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
+from meshfold_mesh.delivery.input_time import input_time_of
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import (
@@ -139,6 +140,8 @@ class TaskGraph:
             for route in spec.outputs
         }
         self._clock.step()
+        #: returns the argument of `set_input_time` for a batch
+        self.input_time = input_time_of((*spec.inputs, *spec.live_inputs))
         self._stored_ns = head.stored_ns or clock.now()[0]
         if spec.inputs:
             self.set_input_time(0)

@@ -223,11 +223,14 @@ class TaskInputs(ABC):
         """When the last work item was stored, as for `TaskGraph.set_input_time`."""
         if self._is_live:
             return None
-        return 0 if not self._batches or self._redriven is not None else self._batches[0].batch.stored_ns
+        if not self._batches or self._redriven is not None:
+            return 0
+        return self._graph.input_time(self._batches[0].batch)
 
     def stored_times(self) -> list[int]:
         """Return when each event of the last work item was stored, if it has several batches."""
-        return [current.batch.stored_ns for current in self._joined for _ in current.plain_events]
+        input_time = self._graph.input_time
+        return [input_time(current.batch) for current in self._joined for _ in current.plain_events]
 
     def joined_reports(self) -> JoinedReports:
         """Return the progress reports between the events of the last work item."""
@@ -260,7 +263,7 @@ class TaskInputs(ABC):
 
     def _push_report(self, batch: Batch, content: bytes) -> None:
         """Deliver what the reader reports about a batch, and then any progress of its producer."""
-        self._graph.set_input_time(batch.stored_ns)
+        self._graph.set_input_time(self._graph.input_time(batch))
         if batch.is_progress and batch.missed:
             self._accounts[self._routes.given(batch.route)].of(batch).drop(batch.loss_reason, batch.missed)
         if batch.has_reader_reports:
@@ -341,7 +344,7 @@ class TaskInputs(ABC):
 
     def _push_rebuild_gaps(self) -> None:
         if (upcoming := self._upcoming) is not None:
-            self._graph.set_input_time(upcoming.batch.stored_ns)
+            self._graph.set_input_time(self._graph.input_time(upcoming.batch))
         self._graph.rebuild.push()
 
     async def _next_input(self) -> WorkItem | None:
@@ -366,7 +369,9 @@ class TaskInputs(ABC):
             return item
         self._is_unread_item = True
         self._joined = []
-        push = partial(self._push_all, unread.reports, upcoming.batch.stored_ns if upcoming else 0)
+        push = partial(
+            self._push_all, unread.reports, self._graph.input_time(upcoming.batch) if upcoming else 0
+        )
         return WorkItem([], action=push, needs_checkpoint=False)
 
     async def _next_item(self) -> WorkItem | None:
@@ -416,7 +421,8 @@ class TaskInputs(ABC):
         graph = self._graph
         first = batches[0].batch
         last = batches[-1].batch
-        is_small = last.count * len(batches) < EVENTS_MAX and last.stored_ns - first.stored_ns < SPAN_NS
+        span_ns = graph.input_time(last) - graph.input_time(first)
+        is_small = last.count * len(batches) < EVENTS_MAX and span_ns < SPAN_NS
         return is_small and graph.spec.is_replayable and not (graph.rewind or graph.backfill)
 
     async def _read_ahead(self) -> None:
@@ -571,7 +577,7 @@ class TaskInputs(ABC):
         size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
         current.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
         if decoded.error and graph.spec.reads_progress:
-            report = Report().gap(Gap("dead_letter", None, batch.stored_ns)).encode()
+            report = Report().gap(Gap("dead_letter", None, graph.input_time(batch))).encode()
             self._push_all([RouteReport(batch.route, batch.producer, report)])
         current.items = deque([*(current.items or ()), *items])
         if not current.items:
@@ -640,7 +646,7 @@ class TaskInputs(ABC):
         account.drop(batch.loss_reason, batch.missed)
         account.drop("epoch_unknown", self.reader.unreadable - self._unreadable)
         self._unreadable = self.reader.unreadable
-        if batch.is_refilled and usable and self._graph.spec.ordered_inputs:
+        if usable and (batch.is_out_of_order or (batch.is_refilled and self._graph.spec.ordered_inputs)):
             self._graph.counters["reordered"] += usable
         if batch.recovered or batch.resent:
             self._graph.counters["recovered"] += batch.recovered + batch.resent

@@ -85,7 +85,9 @@ class UnreadInputs:
             if isinstance(reader, PartitionReader):
                 self._reading = reader.stored_times(offset)
             else:
-                reading = self._context.log.stored_times(inputs, offset, own=reader.reads_outboxes)
+                reading = self._context.log.stored_times(
+                    inputs, offset, graph.input_time, own=reader.reads_outboxes
+                )
                 self._reading = self._context.scope.spawn("reading the times of the input", reading)
         await asyncio.wait([self._reading], timeout=TURN_S)
         if not self._reading.done():

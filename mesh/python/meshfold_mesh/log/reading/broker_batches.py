@@ -6,9 +6,12 @@ Old and new entries come from the same JetStream consumer, so there is no switch
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.logs import get_logger
@@ -33,7 +36,8 @@ from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.coalescer import FrameCoalescer
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
-from meshfold_mesh.log.reading.frames import Crossing, StoredFrame, StoredFrames
+from meshfold_mesh.log.reading.frames import TURN_FRAMES, Crossing, StoredFrame, StoredFrames
+from meshfold_mesh.log.reading.home_order import HomeOrder, may_need_order
 from meshfold_mesh.log.reading.lost_entries import LostEntries
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.log.reading.site_frames import SiteFrames
@@ -81,6 +85,7 @@ class BrokerBatches:
         lasting: bool,
         reads_outboxes: bool,
         progress: bool,
+        in_home_order: bool,
     ) -> None:
         #: whether progress reports are returned. Otherwise they are passed without being verified
         self.progress = progress
@@ -105,6 +110,11 @@ class BrokerBatches:
         self.deduplicator.gaps.route_state = self.missing.state
         #: the reports that precede the first entry of the current consumer
         self._expired = deque[Batch]()
+        self._order: HomeOrder | None = None
+        self._released = 0
+        if in_home_order and may_need_order(routes):
+            order = self._order = HomeOrder(routes, offset.partitions, holds_overtaking=progress)
+            self.deduplicator.held_after = lambda: order.resume_after
         self._lost = LostEntries(offset, routes, proofs)
         self._lasting = lasting
         self._given = routes
@@ -132,11 +142,25 @@ class BrokerBatches:
     @property
     def caught_up(self) -> bool:
         """See `LogReader.caught_up`."""
-        return self._frames.caught_up and not (self._expired or self._lost.is_pending)
+        return self._frames.caught_up and not (
+            self._expired or self._lost.is_pending or self._has_held_frames
+        )
+
+    @property
+    def _has_held_frames(self) -> bool:
+        """Whether it is the turn of frames that were held back."""
+        if (order := self._order) is None or self._frames.is_inside_entry:
+            return False
+        if self._frames.caught_up and not order.is_ready:
+            order.stop_waiting(time.time_ns())
+        return order.is_ready
 
     def lag(self) -> Lag:
         """See `LogReader.lag`."""
-        return self._frames.lag()
+        lag = self._frames.lag()
+        if self._order is None or (oldest_ns := self._order.oldest_ns) is None:
+            return lag
+        return lag._replace(lag_s=max(lag.lag_s, round((time.time_ns() - oldest_ns) / 1e9, 1)))
 
     @property
     def read_until_s(self) -> float | None:
@@ -149,9 +173,9 @@ class BrokerBatches:
     @property
     def is_ready(self) -> bool:
         """Whether something has arrived for `poll`."""
-        return (
-            self._frames.is_ready or bool(self._expired) or (self._frames.caught_up and self._lost.is_pending)
-        )
+        if self._frames.is_ready or self._expired:
+            return True
+        return (self._frames.caught_up and self._lost.is_pending) or self._has_held_frames
 
     def action_for(self, route: Route[Any]) -> Action:
         """Return the permission with which a route, or a match of one, is read."""
@@ -209,6 +233,8 @@ class BrokerBatches:
         self._check_consumer()
         if self._expired:
             return self.deduplicator.gaps.add_expired(self._expired.popleft())
+        if self._order is not None and self._has_held_frames:
+            return await self._take_held(self._order)
         if self._lost.is_active and not self._frames.is_inside_entry:
             await self._lost.check()
             entry = next(self.entries.upcoming(), None)
@@ -225,6 +251,29 @@ class BrokerBatches:
         if batch is None and self._lasting and self.entries.is_idle and not self.entries.is_bypassed:
             await self._check_end()
         return batch
+
+    async def _take_held(self, order: HomeOrder) -> Batch | None:
+        self._released += 1
+        if not self._released % TURN_FRAMES:
+            await asyncio.sleep(0)
+        deduplicator = self.deduplicator
+        if (upcoming := order.upcoming()) is None:
+            self._runs.forget()
+            self.entries.caught_up = False
+            await self.entries.close()
+            if (after := order.read_again(deduplicator.finished)) is not None:
+                self.entries.skip_to(after)
+                deduplicator.finished = deduplicator.resumable = after
+            return None
+        frame, is_out_of_order = upcoming
+        batch = None
+        try:
+            batch = await self._take(frame)
+        except FrameRejected as error:
+            self.reject(error.reason, frame.route.text)
+        order.pop()
+        deduplicator.advance()
+        return replace(batch, is_out_of_order=True) if batch and is_out_of_order else batch
 
     def _take_run(self) -> Batch | None:
         """The next `poll` takes a single frame again, which gives other tasks a turn."""
@@ -323,7 +372,13 @@ class BrokerBatches:
     async def _take(self, frame: StoredFrame) -> Batch | None:
         self._runs.forget()
         route = frame.route
+        order = self._order if frame.crossing is None else None
+        if order is not None and order.has_taken(frame):
+            return None
+        order = order if order is not None and order.applies_to(route) else None
+        # In a mirror, a progress report also says how far the routes of its site are complete.
         is_unwanted = not self.progress and is_progress(frame.data)
+        is_unwanted = is_unwanted and (order is None or is_retirement(Header.parse(frame.data)))
         is_unwanted = is_unwanted and not (self.reads_gaps and has_gaps(Header.parse(frame.data)))
         is_unwanted |= is_snapshot(frame.data) and not self.reads_snapshots and await self._has_both(route)
         if is_unwanted or (self._copies and frame.crossing is None and self._is_copy(frame)):
@@ -341,8 +396,7 @@ class BrokerBatches:
         if opened is None:
             return None
         if route.addr.site is not None and not is_retirement(opened.header):
-            if (whole := self.deduplicator.whole(route, opened)) is not None:
-                self._frames.insert(self._sites.inside(frame, whole))
+            self._take_mirrored(frame, opened, order)
             return None
         await self._query_if_missing(route, opened)
         description = await self._opener.schemas.describe(route, opened.header.schema_id)
@@ -357,6 +411,15 @@ class BrokerBatches:
         if batch is not None and whole is opened and self._may_begin_run(batch):
             self._runs.record(frame, opened, batch)
         return self._explained(batch)
+
+    def _take_mirrored(self, frame: StoredFrame, opened: Opened, order: HomeOrder | None) -> None:
+        if (whole := self.deduplicator.whole(frame.route, opened)) is not None:
+            frames, completeness = self._sites.inside(frame, whole)
+            if order is not None:
+                frames = order.add(frame, frames, completeness, self.deduplicator.resumable)
+            self._frames.insert(frames)
+        elif order is not None:
+            order.add_chunk(frame)
 
     def _may_begin_run(self, batch: Batch) -> bool:
         seen = self.deduplicator.offset.sources.get(batch.source)
@@ -377,9 +440,8 @@ class BrokerBatches:
             self._sites.check_token(whole, crossing)
             if group := group_in(whole.meta):
                 whole = checked_batch(whole, crossing.voucher.groups.get(group))
-            batch = self.deduplicator.add(
-                frame.entry, route, whole, crossing.voucher.description, has_overtaken=crossing.has_overtaken
-            )
+            description = crossing.voucher.description
+            batch = self.deduplicator.add(frame.entry, route, whole, description, home=crossing.home)
             if batch is not None and self.progress:
                 batch = self._sites.with_offline_max(batch)
             return self._explained(batch and self._sites.moved(batch, crossing))

@@ -23,6 +23,8 @@ from meshfold_mesh.log.entry import (
 )
 from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
 from meshfold_mesh.log.reading.gap_detector import GapDetector
+from meshfold_mesh.log.reading.home_position import HomeEntry, HomePosition
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.frame import Flags
@@ -74,6 +76,10 @@ class Deduplicator:
         #: Returns whether the store has lost events of a route. The time that evicted runs cover could
         #: include those of a producer that states no position, so none are evicted then.
         self.awaits_refill: Callable[[Route[Any]], bool] = lambda _: False
+        #: If frames can be held back: returns where a reader has to continue to get them.
+        self.held_after: Callable[[], StreamOffset | None] | None = None
+        #: the last entry that was read, and the last one after which no chunks were missing
+        self.finished = self.resumable = offset.stream_offset
         self._chunks = Reassembler()
         self._entries_since_chunk = 0
         #: events that were skipped because the reader had them, and because it gets no key for them
@@ -95,10 +101,23 @@ class Deduplicator:
         self._entries_since_chunk += 1
         if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
             self._chunks = Reassembler()
-        if not len(self._chunks):
-            self.offset.stream_offset = entry.stream_offset
-            if self.offset.route_offsets and entry.time_ns > self._furthest_ns:
-                self.offset.route_offsets = {}
+        self.finished = entry.stream_offset
+        if self.held_after is not None:
+            ahead = self.offset.read_ahead
+            if entry.seq > ahead.seq or entry.time_ns > ahead.time_ns:
+                self.offset.read_ahead = self.finished
+        self.advance()
+
+    def advance(self) -> None:
+        """Move the offset as close to the last entry as the frames allow that are held back."""
+        if len(self._chunks):
+            return
+        offset = self.offset
+        offset.stream_offset = self.resumable = self.finished
+        if self.held_after is not None and (held := self.held_after()) is not None:
+            offset.stream_offset = min(held, self.finished, key=HomePosition.of)
+        if offset.route_offsets and offset.stream_offset.time_ns > self._furthest_ns:
+            offset.route_offsets = {}
 
     def has_numbers(self, route: Route[Any], header: Header) -> bool:
         """Return whether the reader has the events of a frame that has no producer id."""
@@ -168,14 +187,14 @@ class Deduplicator:
         opened: Opened,
         description: bytes,
         *,
-        has_overtaken: bool = False,
+        home: HomeEntry | None = None,
     ) -> Batch | None:
         """Add a batch to the offset, and return it unless it was there.
 
         The caller has checked that its signer may use its producer group.
 
         :param description: of its schema, if that is known without the frame
-        :param has_overtaken: see `MirroredBatch`
+        :param home: its entry at another site
         """
         header = opened.header
         sender = opened.header.sender_tag
@@ -199,11 +218,12 @@ class Deduplicator:
             description=description or inline,
             stored_ns=entry.time_ns,
             offsets=envelope.offsets,
-            is_refilled=entry.is_refilled,
+            is_refilled=entry.is_refilled or (home is not None and home.is_refilled),
+            home_ns=0 if home is None else min(home.position.time_ns, entry.time_ns),
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
             return replace(batch, hlc=0)
-        self.gaps.has_overtaken = has_overtaken
+        self.gaps.has_overtaken = home is not None and home.has_overtaken
         writer = b"" if producer_id and producer_id.group else sender
         if header.schema_id == PROGRESS_SCHEMA:
             return self._add_report(batch, opened, envelope, writer)
@@ -246,7 +266,10 @@ class Deduplicator:
     def _add_report(self, batch: Batch, opened: Opened, envelope: EntryHeader, writer: bytes) -> Batch | None:
         header = opened.header
         report = replace(batch, first_seq=1)
-        if batch.route.addr.tag in self.offset.route_offsets and self.offset.has_passed(report):
+        may_repeat = batch.route.addr.tag in self.offset.route_offsets or (
+            self.held_after is not None and batch.sender != self.own_tag
+        )
+        if may_repeat and self.offset.has_passed(report):
             return None
         if is_retirement(header):
             return self.gaps.retirement(report, batch.meta)

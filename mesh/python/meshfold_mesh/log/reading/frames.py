@@ -18,6 +18,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold_mesh.log.entry import events_in, is_progress, unpack
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
+from meshfold_mesh.log.reading.home_position import HomeEntry
 from meshfold_security.voucher import Voucher
 
 __all__ = ("TURN_FRAMES", "Crossing", "StoredFrame", "StoredFrames")
@@ -37,7 +38,12 @@ class Crossing(NamedTuple):
     payloads: bool
     #: see `MirroredBatch`
     after_gap: bool
-    has_overtaken: bool
+    home: HomeEntry
+
+    @property
+    def has_overtaken(self) -> bool:
+        """See `MirroredBatch`."""
+        return self.home.has_overtaken
 
 
 class StoredFrame(NamedTuple):

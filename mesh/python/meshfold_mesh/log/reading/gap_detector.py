@@ -223,7 +223,8 @@ class GapDetector:
         return min(max(0, events), SEQ_GAP_MAX)
 
     def _after_waiting(self, gap: UnfilledGap, batch: Batch) -> UnfilledGap:
-        is_over = 0 < gap.awaited_until_ns < batch.stored_ns and not (self.has_overtaken or batch.is_refilled)
+        is_over = 0 < gap.awaited_until_ns < batch.first_stored_ns
+        is_over &= not (self.has_overtaken or batch.is_refilled)
         return replace(gap, awaited_until_ns=0) if is_over else gap
 
     def _find(
@@ -251,7 +252,7 @@ class GapDetector:
             return UnfilledGap(batch.hlc, "before_start", until_ns, () if offset.since_ns else (lacking,))
         gone_ns = max(offset.since_ns or 0, 0 if state is None else state.expired_ns)
         is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < before.stored_ns))
-        awaited_ns = batch.stored_ns + REFILL_NS if is_awaited else 0
+        awaited_ns = batch.first_stored_ns + REFILL_NS if is_awaited else 0
         name = batch.route.addr.tag + batch.producer
         runs = (seen for source, seen in offset.sources.items() if source[:16] == name and seen.ranges)
         since_hlc = max((seen.last_hlc for seen in runs), default=0) if before.hlc else 0

@@ -5,9 +5,11 @@ Their payloads are in the batch's payload section, so a reader of metadata never
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.log.reading.home_position import Completeness, HomeEntry, unpack_entries
 from meshfold_security.frame import SIGNATURE_BYTES
 
 __all__ = ("MIRRORED_BATCH", "MIRRORED_PAYLOADS", "MirroredBatch", "unwrap")
@@ -25,6 +27,19 @@ class MirroredBatch(NamedTuple):
     after_gap: bool
     #: Whether earlier frames are still to arrive, as with `newest_first`.
     has_overtaken: bool = False
+    #: where the frames were stored at home; see `pack_entries`
+    entries: bytes = b""
+    #: A batch may have nothing else, not even a voucher.
+    completeness: Completeness = Completeness()
+
+    def with_entries(self) -> Iterator[tuple[bytes, HomeEntry]]:
+        """Yield each frame with its entry at home.
+
+        :raises FrameRejected: if the entries do not match the frames
+        """
+        entries = unpack_entries(self.entries, len(self.frames)) if self.frames else []
+        for frame, entry in zip(self.frames, entries, strict=True):
+            yield frame, entry._replace(has_overtaken=True) if self.has_overtaken else entry
 
 
 MIRRORED_BATCH: Final = Codec("log.mirrored_batch", MirroredBatch)

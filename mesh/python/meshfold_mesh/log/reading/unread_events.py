@@ -11,6 +11,7 @@ import contextlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import DecodeError, MeshfoldError
@@ -91,9 +92,13 @@ class _Section:
 
 
 class StoredTimes:
-    """The event times of what was stored after an offset."""
+    """The event times of what was stored after an offset.
 
-    def __init__(self) -> None:
+    :param input_time: see `input_time_of`
+    """
+
+    def __init__(self, input_time: Callable[[Batch], int] = attrgetter("stored_ns")) -> None:
+        self._input_time = input_time
         self.sections = [_Section()]
         #: by route and producer: when its last events were stored
         self.producers = defaultdict[Route[Any], dict[bytes, int]](dict)
@@ -103,12 +108,14 @@ class StoredTimes:
         self._times = 0
 
     @classmethod
-    async def read(cls, reader: LogReader, now_ns: int, is_online: Callable[[], bool]) -> StoredTimes:
+    async def read(
+        cls, reader: LogReader, now_ns: int, is_online: Callable[[], bool], input_time: Callable[[Batch], int]
+    ) -> StoredTimes:
         """Read what is stored now, and close the reader.
 
         It ends early at an error, which the replay meets as well. A node that is offline reads its outboxes.
         """
-        times = cls()
+        times = cls(input_time)
         async with reader:
             with contextlib.suppress(MeshfoldError):
                 while not reader.caught_up:
@@ -142,13 +149,13 @@ class StoredTimes:
         if batch.late or (batch.gaps and batch.producer in producers):
             self.reordered.add(batch.route)
         if len(producers) < PRODUCERS_MAX or batch.producer in producers:
-            producers[batch.producer] = batch.stored_ns
+            producers[batch.producer] = self._input_time(batch)
         section.add_times(batch)
 
     def add_first(self, batch: Batch) -> None:
         """Add the batch before the offset."""
         if batch.count:
-            self.producers[batch.route].setdefault(batch.producer, batch.stored_ns)
+            self.producers[batch.route].setdefault(batch.producer, self._input_time(batch))
             self.sections[0].add_times(batch)
 
     def _begin_section(self) -> None:

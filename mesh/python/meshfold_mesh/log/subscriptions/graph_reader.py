@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -299,7 +300,9 @@ class ReplayReader(StreamReader):
         is_in_order = has_one_writer([self.route], reader.route_states) and not batch.is_missing
         if (is_in_order and not self._order.has_several) or not wants_progress(self._graph, self.route):
             return
-        times = await self._log.stored_times([self.route], reader.offset.copy(), own=True)
+        times = await self._log.stored_times(
+            [self.route], reader.offset.copy(), attrgetter("stored_ns"), own=True
+        )
         times.add_first(batch)
         self._unread = UnreadEvents([self.route], times)
         await self._push_reports(batch, self._unread.first_reports)

@@ -85,6 +85,7 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.backlog_times import BacklogTimes
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
+from meshfold_mesh.voter.store.change_handlers import ChangeHandlers
 from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
 from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
@@ -194,6 +195,7 @@ class StoreHandlers:
             request_work=self._request_work,
         )
         LimitHandlers(trust.book, handlers, self._catalog, self._monitor, self._gauge, self._require)
+        ChangeHandlers(trust.book, handlers, self._monitor)
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_DRY_RUN, self.dry_run)
         handlers.serve(DURABLE_FOLLOW, self.follow)

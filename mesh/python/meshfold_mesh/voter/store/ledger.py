@@ -147,6 +147,10 @@ class Ledger:
         """The usage of a route."""
         return self._usages.of(address)
 
+    def changed_since(self, change: int) -> list[tuple[int, str]]:
+        """See `RouteUsages.changed_since`."""
+        return self._usages.changed_since(change)
+
     @property
     def quotas(self) -> Quotas:
         """What each node uses, and may use."""

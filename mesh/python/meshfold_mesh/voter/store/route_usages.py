@@ -11,6 +11,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cache
+from itertools import count, takewhile
 from typing import Final
 
 from meshfold_core.concurrency.tasks import all_of
@@ -63,6 +64,9 @@ class RouteUsages:
         self._unscheduled: set[str] = set()
         self.purger = Purger(subjects, stream, head.stream, self.unsaved.add)
         self._names: dict[bytes, str] = {}
+        #: by address: the number of the change that brought its newest entry, in ascending order
+        self._changes = dict(zip(routes, count(1)))
+        self._change_numbers = count(len(routes) + 1)
         self.quotas = Quotas(
             catalog.capacity_bytes(), catalog.fixed_quotas(), catalog.rules.store_limit_bytes
         )
@@ -116,6 +120,14 @@ class RouteUsages:
         usage.charges[node] = usage.charges.get(node, 0) + size_bytes
         self.quotas.charge(node, size_bytes)
         self.unsaved.add(address)
+        if events is not None:
+            self._changes.pop(address, None)
+            self._changes[address] = next(self._change_numbers)
+
+    def changed_since(self, change: int) -> list[tuple[int, str]]:
+        """Return the routes that have had an entry after a change, each after the number of its last one."""
+        newer = takewhile(lambda item: item[1] > change, reversed(self._changes.items()))
+        return [(number, address) for address, number in newer][::-1]
 
     def add_subject(self, address: str, subject: str, seq: int) -> None:
         """Record the subject of a message, so that it is purged once it is below the floor."""
@@ -221,5 +233,6 @@ class RouteUsages:
         if (usage := self._usages.pop(address, None)) is not None:
             self.quotas.refund(usage.charges)
         self.purger.forget(address)
+        self._changes.pop(address, None)
         self.unsaved.discard(address)
         self._unscheduled.discard(address)

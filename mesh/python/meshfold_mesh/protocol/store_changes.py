@@ -1,0 +1,53 @@
+"""The call with which the node that runs the links learns which routes have new entries."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, Count, Record
+from meshfold_mesh.protocol.field_types import Name
+from meshfold_mesh.protocol.store import StreamOffset
+
+__all__ = ("CHANGES_MAX", "DURABLE_CHANGES", "ChangesQuery", "StoreChanges")
+
+#: The routes in one response.
+CHANGES_MAX: Final = 512
+PATTERNS_MAX: Final = 4096
+
+
+class ChangesQuery(Record, frozen=True):
+    """The query `durable_changes`."""
+
+    #: those of the routes that the sender carries
+    patterns: Annotated[tuple[Name, ...], msgspec.Meta(max_length=PATTERNS_MAX)]
+    #: as in the previous response
+    term: Count = 0
+    generation: Name = ""
+    change: Count = 0
+
+
+class StoreChanges(Record, frozen=True):
+    """The matching routes that have had an entry since its previous query."""
+
+    #: If the leader's term or the generation of the stream has changed, all routes are listed again.
+    term: Count
+    generation: Name
+    #: the number of the last change that is listed
+    change: Count
+    #: by address: the newest entry
+    newest: dict[Name, StreamOffset]
+    #: no other route has had an entry up to here. None if further routes are left for the next query
+    counted: StreamOffset | None
+
+
+DURABLE_CHANGES: Final = Call(
+    "durable_changes",
+    ChangesQuery,
+    StoreChanges,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
