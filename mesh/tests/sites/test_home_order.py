@@ -9,6 +9,7 @@ import asyncio
 import random
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import pytest
@@ -17,6 +18,7 @@ import meshfold as mf
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_mesh.log.client.entry_reader import EntryReader
 from meshfold_mesh.log.reading import home_order
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.sites import incoming_progress
 
 pytestmark = pytest.mark.slow
@@ -105,7 +107,7 @@ def test_neither_a_quiet_route_nor_an_offline_site_delays_an_event() -> None:
             for level in (1.0, 2.0):
                 began_s = centre.elapsed_s
                 await edge.publish(tank("fore"), level)
-                await centre.until(lambda level=level: level in seen)
+                await centre.until(partial(seen.__contains__, level))
                 # The first event of a route waits until the link has found that.
                 assert centre.elapsed_s - began_s < (5 if level == 1 else 1)
 
@@ -203,7 +205,12 @@ def test_the_order_survives_outages_kills_refills_and_a_full_memory(
         monkeypatch.setattr(home_order, "HELD_BYTES_MAX", 6000)
     skips: list[object] = []
     skip_to = EntryReader.skip_to
-    monkeypatch.setattr(EntryReader, "skip_to", lambda *given: (skips.append(given), skip_to(*given)))
+
+    def record_and_skip(reader: EntryReader, after: StreamOffset) -> None:
+        skips.append(after)
+        skip_to(reader, after)
+
+    monkeypatch.setattr(EntryReader, "skip_to", record_and_skip)
     tanks = [tank(f"tank-{number}") for number in range(4)]
 
     async def consume(node: mf.Node, stop: asyncio.Event) -> None:

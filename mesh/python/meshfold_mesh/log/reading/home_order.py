@@ -186,8 +186,8 @@ class HomeOrder:
             return False
         if (position := _key(frame.entry)) > self._furthest:
             self._furthest = None
-            for site in filter(None, self._sites.values()):
-                site.taken = None
+            for other in filter(None, self._sites.values()):
+                other.taken = None
             return False
         site = self._site(frame.route)
         return site is None or site.taken is None or position <= site.taken
