@@ -10,6 +10,7 @@ import sys
 import time
 
 from testing.tests.differential.check import COMMAND, differences, reduced, report
+from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.plan import draw_plan
 
 
@@ -25,12 +26,16 @@ def main() -> int:
         "--mesh", action="store_true", help="run in a simulated mesh, not on the engine alone"
     )
     parser.add_argument("--rewinds", action="store_true", help="begin with wrong code, and rewind")
+    parser.add_argument("--link", action="store_true", help="also run the last consumer behind a link")
     parser.add_argument("--reduce", action="store_true", help="print the fewest steps that still fail")
     arguments = parser.parse_args()
+    if arguments.link and not arguments.mesh:
+        parser.error("--link needs --mesh")
     failed = 0
     for seed in arguments.seeds:
         begun_s = time.process_time()
         plan = draw_plan(seed, in_mesh=arguments.mesh, with_rewinds=arguments.rewinds)
+        plan = with_link(plan) if arguments.link else plan
         if found := differences(plan):
             failed += 1
             if arguments.reduce:

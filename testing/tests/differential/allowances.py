@@ -9,9 +9,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
+from testing.tests.differential.link_plan import link_node
 from testing.tests.differential.oracle import INVALID, METERS, Stage
 from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS, delay_s
-from testing.tests.differential.plan import STEP_S, UNDECLARED, Fault, Plan, Reading
+from testing.tests.differential.plan import HOME, STEP_S, UNDECLARED, WATCHED_S, Fault, Plan, Reading
 
 #: The stages whose results depend only on the rows that are at most `delay_s` away.
 _BOUNDED: Final = ("map", "filter", "key_by", "check", "handler", "join", "lookup", "sample", *TIME_WINDOWS)
@@ -131,6 +132,15 @@ def never_announced(plan: Plan) -> Iterator[Span]:
         yield from (gap for gap in gaps(plan) if gap.since_s == -inf)
 
 
+def refilled(plan: Plan) -> Iterator[Span]:
+    """Yield the readings that a refill stores in a second order. Two readers may each see another one."""
+    for fault in plan.steps:
+        if isinstance(fault, Fault) and fault.what == "refill":
+            for device in plan.clocks:
+                readings = (own for own in _readings(plan, device) if own.at_s <= fault.at_s + plan.slack_s)
+                yield from (Span(None, own.event_s, own.event_s + 1) for own in readings)
+
+
 def may_be_early(plan: Plan, stages: Sequence[Stage], device: str | None) -> bool:
     """Return whether a timer may fire by the clock of a writer."""
     ages = plan.ages.values() if is_shared(plan, stages) else [plan.ages[device or ""]]
@@ -173,4 +183,9 @@ def due_s(plan: Plan, device: str | None, time_s: float) -> float:
         step for step in plan.steps if isinstance(step, Fault) and step.who in (device, "broker", "link")
     )
     is_disturbed = any(last_s - _MARGIN_S <= fault.at_s <= at_s for fault in faults)
+    # The node that sends to the copy also receives from the devices.
+    is_disturbed |= plan.driver == "link" and any(
+        isinstance(step, Fault) and step.who == link_node(HOME) and last_s - WATCHED_S <= step.at_s <= at_s
+        for step in plan.steps
+    )
     return inf if is_disturbed or is_offline or not plan.is_watched(last_s, at_s) else at_s

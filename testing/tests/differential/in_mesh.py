@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import time
 from datetime import UTC, datetime
@@ -20,19 +21,33 @@ from meshfold_mesh.log.client.entry_reader import EntryReader, StreamMessage
 from meshfold_mesh.log.entry import pack, unpack
 from meshfold_native import Gap
 from meshfold_security import Header
+from meshfold_testing.mesh import LINK_NODE
+from testing.tests.differential.link_plan import RECOVERY_S, link_node, relay_name
+from testing.tests.differential.linked_sites import link_sites
 from testing.tests.differential.oracle import SECOND
-from testing.tests.differential.outcome import PROMPT, REPLAY, Outcome, consumer_name
+from testing.tests.differential.outcome import BILLS, BILLS_COPY, PROMPT, REPLAY, Outcome, consumer_name
 from testing.tests.differential.plan import (
+    COPY,
+    OFFICE,
     OFFLINE_MAX_S,
+    PRICES,
     STEP_S,
     VICTIM,
     Consumer,
     Fault,
+    Link,
     Plan,
     Reading,
     Rewind,
 )
-from testing.tests.differential.stages import build, gateway_file, input_route, output_route
+from testing.tests.differential.stages import (
+    bill,
+    build,
+    gateway_file,
+    input_route,
+    output_route,
+    price_route,
+)
 
 #: The site of the devices and the first of several consumers, if the plan has a link.
 FIELD: Final = "field"
@@ -44,6 +59,10 @@ GRACE: Final = "30d"
 FINAL_S: Final = 300
 #: Seconds for which a result that is repeated can still appear.
 REPEAT_S: Final = 3
+#: Seconds in which a supersession crosses the links, if they are connected.
+CROSSING_S: Final = 20
+#: The command in the advice for a consumer that has read superseded results, and the name of that consumer.
+_SEEK: Final = re.compile(r"`meshfold (consumer seek (\S+) [^`]*)`")
 
 
 def run_in_mesh(plan: Plan) -> Outcome:
@@ -70,7 +89,7 @@ def _rules(plan: Plan) -> str:
         roles.worker.publishes = ["shared/results/*"]
         roles.worker.runs = ["*"]
         nodes.device = ["truck-*", "{GATEWAY}"]
-        nodes.worker = ["worker-*", "{AUDITOR}", "{PROMPT}", "{REPLAY}"]
+        nodes.worker = ["worker-*", "{AUDITOR}", "{OFFICE}", "{PROMPT}", "{REPLAY}"]
     """
 
 
@@ -80,11 +99,17 @@ async def _gaps(node: mf.Node, name: str) -> list[Gap]:
     return [Gap("lost", gap.since, gap.until) for gap in history.gaps]
 
 
+def _seen_from(reader: SimulatedMesh, route: mf.Route[float], home: SimulatedMesh) -> mf.Route[float]:
+    return route if reader is home else route.at_site(home.name)
+
+
 class _Run:
     def __init__(self, plan: Plan, mesh: SimulatedMesh) -> None:
         self._plan = plan
         self._mesh = mesh
         self._field = mesh
+        #: the site of the copy, if the plan has one
+        self._far = mesh
         self._outcome = Outcome(plan)
         self._outages: dict[str, Outage] = {}
         #: the site and the nodes of each device and each worker
@@ -107,13 +132,18 @@ class _Run:
                 await self._rewind(step)
             else:
                 await (self._publish(step) if isinstance(step, Reading) else self._inject(step))
+        if plan.link:
+            await self._wait_until(plan.link.recovered_s)
+        if plan.link or plan.driver == "link":
+            await self._finish_rewinds(RECOVERY_S if plan.driver == "link" else CROSSING_S)
         await self._wait_until(plan.close_s)
-        await self._wait_for_rewinds()
+        await self._finish_rewinds(0)
         replay = partial(self._consume, REPLAY, self._input(0, self._mesh), self._mesh)
         await self._mesh.start((REPLAY, replay))
         sites = {consumer_name(number): self._site_of(number) for number in range(len(plan.consumers))}
+        sites |= {COPY: self._far, BILLS: self._field, BILLS_COPY: self._far} if plan.link else {}
         await self._collect(sites | {PROMPT: self._mesh, REPLAY: self._mesh})
-        for site in dict.fromkeys((self._mesh, self._field)):
+        for site in dict.fromkeys((self._mesh, self._field, self._far)):
             status = await site.status()
             findings = [*status.problems, *status.warnings]
             for row in (await site.command("consumer ls --json")).json["consumers"]:
@@ -126,32 +156,65 @@ class _Run:
 
     async def _rewind(self, rewind: Rewind) -> None:
         self._versions[rewind.consumer] = self._plan.consumers[rewind.consumer]
-        _, names = self._nodes[f"worker-{rewind.consumer}"]
-        for name in names:
-            self._mesh.kill(name)
-        for name in names:
-            self._mesh.launch(name)
         to = "first"
         if rewind.since_s is not None:
             to = datetime.fromtimestamp(self._plan.time_ns(rewind.since_s) // SECOND, UTC).isoformat()
-        await self._mesh.command(f"consumer seek {consumer_name(rewind.consumer)} --backward --to {to} --yes")
+        workers = {consumer_name(rewind.consumer): f"worker-{rewind.consumer}"}
+        if self._plan.link and rewind.consumer == len(self._versions) - 1:
+            workers[COPY] = COPY
+        for consumer, worker in workers.items():
+            site, names = self._nodes[worker]
+            for name in names:
+                site.kill(name)
+            for name in names:
+                site.launch(name)
+            await site.command(f"consumer seek {consumer} --backward --to {to} --yes")
+            self._outcome.rewound.add(consumer)
 
-    async def _wait_for_rewinds(self) -> None:
-        for _ in range(FINAL_S // REPEAT_S if self._plan.rewinds else 0):
-            await self._mesh.advance(REPEAT_S)
-            rows = (await self._mesh.command("consumer ls --json")).json["consumers"]
-            if not any(row["pending"] or row["rewinding"] for row in rows):
-                problems = (await self._mesh.status()).problems
-                self._outcome.problems += [problem for problem in problems if "superseded" in problem]
+    async def _finish_rewinds(self, crossing_s: int) -> None:
+        """Wait for the rewinds of each site, in the direction of the links.
+
+        :param crossing_s: how long a supersession may take to reach the next site
+        """
+        #: by site, the consumer that reads the results of another site
+        readers = {self._field: ""}
+        readers.setdefault(self._mesh, consumer_name(1))
+        readers.setdefault(self._far, COPY)
+        for site, reader in readers.items() if self._plan.rewinds else ():
+            await self._wait_for_rewinds(site, reader, crossing_s if reader else 0)
+
+    async def _wait_for_rewinds(self, site: SimulatedMesh, reader: str, quiet_s: int) -> None:
+        """Also rewind `reader` as `status` advises. A command has reached the other consumers by itself."""
+        active_s = site.elapsed_s
+        deadline_s = active_s + quiet_s + FINAL_S
+        while site.elapsed_s < deadline_s:
+            await site.advance(max(REPEAT_S, quiet_s / 4))
+            rows = (await site.command("consumer ls --json")).json["consumers"]
+            if any(row["pending"] or row["rewinding"] for row in rows):
+                active_s = site.elapsed_s
+                continue
+            problems = [problem for problem in (await site.status()).problems if "superseded" in problem]
+            commands = [command for command, name in _SEEK.findall(" ".join(problems)) if name == reader]
+            if commands:
+                await site.command(f"{commands[0]} --yes")
+                self._outcome.rewound.add(reader)
+                active_s = site.elapsed_s
+            elif site.elapsed_s >= active_s + quiet_s:
+                self._outcome.problems += problems
                 return
-        self._outcome.problems += ["a rewind has not ended"] * bool(self._plan.rewinds)
+        self._outcome.problems.append(f"a rewind has not ended at {site.name}")
 
     def _site_of(self, number: int) -> SimulatedMesh:
         return self._field if number == 0 and len(self._plan.consumers) > 1 else self._mesh
 
     def _input(self, side: int, reader: SimulatedMesh) -> mf.Route[float]:
-        route = input_route(self._plan, side)
-        return route if reader is self._field else route.at_site(FIELD)
+        return _seen_from(reader, input_route(self._plan, side), self._field)
+
+    def _source(self, number: int, reader: SimulatedMesh) -> mf.Route[float]:
+        """Return the first input of a consumer."""
+        if not number:
+            return self._input(0, reader)
+        return _seen_from(reader, output_route(consumer_name(number - 1)), self._site_of(number - 1))
 
     async def _start(self) -> None:
         plan = self._plan
@@ -169,9 +232,7 @@ class _Run:
         )
         for number, consumer in enumerate(plan.consumers):
             site = self._site_of(number)
-            source = output_route(consumer_name(number - 1)) if number else self._input(0, site)
-            if number and self._site_of(number - 1) is not site:
-                source = source.at_site(FIELD)
+            source = self._source(number, site)
             names = [f"worker-{number}{letter}" for letter in ("ab" if consumer.failover else "a")]
             self._nodes[f"worker-{number}"] = (site, names)
             for name in names:
@@ -179,7 +240,37 @@ class _Run:
         await self._mesh.start(
             (PROMPT, partial(self._consume, PROMPT, self._input(0, self._mesh), self._mesh))
         )
+        if plan.link:
+            await self._start_copy(plan.link)
         assert time.time_ns() < plan.start_ns
+
+    async def _start_copy(self, link: Link) -> None:
+        plan = self._plan
+        last = len(plan.consumers) - 1
+        sites = [self._mesh]
+        for name in link.sites[1:]:
+            sites.append(await self._mesh.add_site(name, rules=_rules(plan), grace=GRACE))
+            self._nodes[relay_name(name)] = (self._mesh, [relay_name(name)])
+        self._nodes |= {link_node(site.name): (site, [LINK_NODE]) for site in sites}
+        self._far = far = sites[-1]
+        events = [("*/meter/fuel", self._field)]
+        events += [(f"shared/results/{consumer_name(last - 1)}", self._site_of(last - 1))] if last else []
+        tables = [(f"*/meter/{stream}", self._field) for stream in ("doors", "tariffs", "prices")]
+        await link_sites(sites, link, _rules(plan), {"events": events, "tables": tables})
+
+        async def office(node: mf.Node, stop: asyncio.Event) -> None:
+            bill(node, BILLS, self._input(0, self._field), price_route())
+
+        async def copy(node: mf.Node, stop: asyncio.Event) -> None:
+            if node.name == names[0]:
+                bill(node, BILLS_COPY, self._input(0, far), price_route().at_site(self._field.name))
+            await self._consume(COPY, self._source(last, far), far, node, stop)
+
+        names = [f"worker-{COPY}-{letter}" for letter in ("ab" if plan.consumers[last].failover else "a")]
+        self._nodes[COPY] = (far, names)
+        await self._field.start((OFFICE, office))
+        for name in names:
+            await far.start((name, copy))
 
     async def _read_sources(self, node: mf.Node, stop: asyncio.Event) -> None:
         for side, source in self._sources.items():
@@ -195,9 +286,10 @@ class _Run:
         node: mf.Node,
         stop: asyncio.Event,
     ) -> None:
-        """:param number: that of a consumer, or the name of one that has all stages"""
+        """:param number: that of a consumer, `COPY`, or the name of a consumer that has all stages"""
         name = number if isinstance(number, str) else consumer_name(number)
         consumer = Consumer(self._plan.stages) if isinstance(number, str) else self._versions[number]
+        consumer = self._versions[-1] if number == COPY else consumer
 
         async def record(event: mf.Event[float]) -> None:
             self._outcome.record_result(event, time.time_ns())
@@ -237,6 +329,10 @@ class _Run:
     async def _publish(self, reading: Reading) -> None:
         plan = self._plan
         time_ns = None if reading.time_s is None else plan.time_ns(reading.time_s)
+        if reading.side == PRICES:
+            office = await self._mesh.until(lambda: self._field.node(OFFICE))
+            await office.publish(price_route(), float(reading.value), time=time_ns)
+            return
         loss, self._loss = self._loss, ""
         if plan.layout != "source":
             node = await self._mesh.until(lambda: self._field.node(reading.device))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final
@@ -18,16 +18,21 @@ from testing.tests.differential.allowances import (
     may_be_early,
     may_be_too_early,
     never_announced,
+    refilled,
     unannounced,
 )
 from testing.tests.differential.oracle import SECOND, Row, Stage, results
 from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS
-from testing.tests.differential.plan import Plan, Reading
+from testing.tests.differential.plan import COPY, Plan, Reading
 
 #: The name of the consumer that starts after the last event, and has all stages without routes between them.
 REPLAY: Final = "replay"
 #: The same for one that runs from the start, and has no faults.
 PROMPT: Final = "prompt"
+#: The lookup of the readings in the table of prices, at their own site and at that of the copy.
+BILLS: Final = "bills-home"
+BILLS_COPY: Final = "bills-far"
+_RECOMPUTED: Final = "STATE_RECOMPUTED"
 _PARTIAL: Final = "STATE_PARTIAL"
 _EARLY: Final = "STATE_EARLY"
 #: The taints that do not say that a value may differ.
@@ -50,6 +55,8 @@ class Outcome:
     gaps: dict[str, list[Gap]] = field(default_factory=dict[str, list[Gap]])
     #: the consumers that have reported late events
     late: set[str] = field(default_factory=set[str])
+    #: the consumers that the test has rewound
+    rewound: set[str] = field(default_factory=set[str])
     #: when each final result of `PROMPT` has appeared
     appeared: dict[Row, int] = field(default_factory=dict[Row, int])
     #: what else is wrong
@@ -70,22 +77,80 @@ class Outcome:
 
     def _stages(self, name: str) -> list[Stage]:
         consumers = self.plan.consumers
-        count = len(consumers) if name in (REPLAY, PROMPT) else int(name.rpartition("-")[2]) + 1
+        count = len(consumers) if name in (REPLAY, PROMPT, COPY) else int(name.rpartition("-")[2]) + 1
         return [stage for consumer in consumers[:count] for stage in consumer.stages]
 
     def final(self, name: str) -> Counter[Row]:
         return self._due(_row(event) for event in self.stored[name] if not event.provisional)
 
     def differences(self) -> list[str]:
+        names = [name for name in self.stored if name not in (BILLS, BILLS_COPY)]
         return [
             *self.problems,
-            *(f"{name}: {text}" for name in self.stored for text in self._differences(name)),
+            *(f"{name}: {text}" for name in names for text in self._differences(name)),
+            *(f"{COPY}: {text}" for text in (self._differences_of_copy() if self.plan.link else ())),
+            *(f"{BILLS_COPY}: {text}" for text in (self._differences_of_bills() if self.plan.link else ())),
         ]
+
+    def _differences_of_copy(self) -> Iterator[str]:
+        """The link loses no event and stays within `offline_max`, so it justifies no taint."""
+        plan = self.plan
+        last = len(plan.consumers) - 1
+        # Whether an unknown origin is late depends on the order of the store. There is no such order between
+        # two sites, a refill changes it, and a rewind adds what has arrived by then.
+        has_one_order = not (plan.rewinds or plan.driver == "link" or any(refilled(plan)))
+        late = [] if has_one_order else affected(plan, plan.stages, unannounced(plan, plan.stages))
+        # A link that lags drops the reports that a later one replaces, and with them some early results.
+        has_timer = any(stage.kind in TIMERS for stage in plan.consumers[last].stages)
+
+        def may_differ(row: Row) -> bool:
+            return self._is_in(late, row) or (has_timer and may_be_early(plan, plan.stages, _device(row)))
+
+        texts = list(self._differences_from_home(COPY, consumer_name(last), may_differ))
+        yield from texts
+        if texts and COPY not in self.rewound and plan.rewinds:
+            yield "has not reported that it needs a rewind"
+
+    def _differences_of_bills(self) -> Iterator[str]:
+        """Only the store knows the order between routes, so the oracle gives no prices."""
+        spans = list(refilled(self.plan))
+        yield from self._differences_from_home(BILLS_COPY, BILLS, lambda row: self._is_in(spans, row))
+        billed = Counter(row[:3] for row in self.final(BILLS_COPY).elements())
+        if not self.plan.loss and billed != Counter(row[:3] for row in self._due(self.inputs[0]).elements()):
+            yield "does not have one result for each reading"
+
+    def _differences_from_home(
+        self, copy: str, home: str, may_differ: Callable[[Row], bool]
+    ) -> Iterator[str]:
+        """Compare the final rows, then their taints, and then the ids of their inputs."""
+        aspects: dict[str, Callable[[mf.Event[Any]], frozenset[str]]] = {
+            "rows": lambda _: frozenset(),
+            "taints": lambda event: frozenset(event.taints) - {_RECOMPUTED},
+            "parents": lambda event: frozenset(event.parents),
+        }
+        for aspect, details_of in aspects.items():
+            here, there = (
+                Counter(
+                    (row, details_of(event))
+                    for event in self.stored[name]
+                    if not event.provisional and self._due([row := _row(event)]) and not may_differ(row)
+                )
+                for name in (copy, home)
+            )
+            for where, extra in (("here", here - there), (f"in {home}", there - here)):
+                first = sorted(extra, key=lambda pair: pair[0].time)[:_ROWS_SHOWN]
+                texts = (" ".join([self._text(row), *sorted(details)[:2]]) for row, details in first)
+                if first:
+                    yield f"{extra.total()} of {there.total()} {aspect} only {where}: {', '.join(texts)}"
+            if here != there:
+                return
 
     def _differences(self, name: str) -> Iterator[str]:
         events = self.stored[name]
         taints = {taint for event in events for taint in event.taints if not taint.startswith(_HARMLESS)}
-        taints -= {_PARTIAL, _EARLY, *(["STATE_RECOMPUTED"] if self.plan.rewinds and name != REPLAY else [])}
+        # No site starts a rewind at another.
+        is_rewound = name in self.rewound if name == COPY else bool(self.plan.rewinds) and name != REPLAY
+        taints -= {_PARTIAL, _EARLY, *[_RECOMPUTED] * is_rewound}
         for what, rows in self._wrong_rows(name).items():
             if rows:
                 first = sorted(rows, key=lambda row: row.time)[:_ROWS_SHOWN]
@@ -101,7 +166,9 @@ class Outcome:
         expected = self.expected(name)
         gaps = affected(plan, stages, allowances.gaps(plan))
         # A replay knows all origins from its start.
-        is_reported = name in self.late if name in (PROMPT, REPLAY) else bool(self.late - {PROMPT, REPLAY})
+        chain = [consumer_name(number) for number in range(len(plan.consumers))]
+        reporters = {PROMPT: [PROMPT], REPLAY: [REPLAY], COPY: [*chain[:-1], COPY]}.get(name, chain)
+        is_reported = not self.late.isdisjoint(reporters)
         late = affected(plan, stages, unannounced(plan, stages)) if is_reported and name != REPLAY else []
         late += gaps if is_reported and plan.loss == "step clock" else []
         partial, early = (

@@ -27,7 +27,7 @@ WATCHED_S: Final = 30
 #: By so much a fault sets a clock back.
 STEP_S: Final = 100
 #: An origin without a maximum age holds its results back until it has been idle for eight days.
-_IDLE_S: Final = 9 * DAY_S
+IDLE_S: Final = 9 * DAY_S
 #: An outage that is longer than that, and the `offline_max` that allows it.
 _LONG_OUTAGE_S: Final = 12 * DAY_S
 OFFLINE_MAX_S: Final = 14 * DAY_S
@@ -49,6 +49,12 @@ LOSSES: Final = (
 )
 #: The device that they happen to.
 VICTIM: Final = "truck-2"
+#: The site of the last consumer, and the name of its copy behind a link.
+HOME: Final = "local"
+COPY: Final = "copy"
+#: In a plan with such a copy, this node publishes a table of prices on this side.
+OFFICE: Final = "office"
+PRICES: Final = 3
 
 #: The engine alone, or a simulated mesh: by itself, with a link to a second site, or with gateway files.
 Driver = Literal["engine", "mesh", "link", "gateway"]
@@ -62,7 +68,7 @@ class Reading(NamedTuple):
 
     at_s: int
     device: str
-    #: 0 for the input of the pipeline, 1 for the second input of a join, and 2 for the table of a lookup
+    #: 0 for the pipeline's input, 1 for the second input of a join, 2 for a lookup's table, or `PRICES`
     side: int
     key: str | None
     value: float
@@ -78,7 +84,7 @@ class Fault(NamedTuple):
     at_s: int
     #: `disconnect`, `reconnect`, `kill`, `refill`, `image`, or one of `LOSSES`
     what: str
-    #: a device, `broker`, `link`, or `worker-N` for what runs the consumer with this number
+    #: a device, `broker`, `link`, `worker-N` for what runs the consumer with this number, or a part of `Link`
     who: str
 
 
@@ -109,6 +115,19 @@ class Rewind(NamedTuple):
     since_s: int | None
 
 
+class Link(NamedTuple):
+    """The links to the site that runs a copy of the last consumer."""
+
+    #: the sites from `HOME` to that one
+    sites: tuple[str, ...]
+    #: `events`, `tables`, or nothing
+    priority: str
+    #: it covers all outages
+    offline_max_s: int
+    #: by then the links have recovered from the last outage
+    recovered_s: int
+
+
 @dataclass(frozen=True)
 class Plan:
     seed: int
@@ -122,6 +141,8 @@ class Plan:
     disorder_s: int
     #: one of `LOSSES`, or nothing
     loss: str
+    #: the seconds in which devices may publish
+    busy_s: tuple[int, ...]
     #: the seconds that pass one by one
     watched: frozenset[int]
     consumers: tuple[Consumer, ...]
@@ -134,6 +155,7 @@ class Plan:
     #: the end of the run, which is late enough for that
     close_s: int
     rewinds: tuple[Rewind, ...] = ()
+    link: Link | None = None
 
     @property
     def stages(self) -> tuple[Stage, ...]:
@@ -186,18 +208,20 @@ class Plan:
             )
             for consumer in self.consumers
         )
-        rewinds = "".join(f"; {rewind}" for rewind in self.rewinds)
+        further = "".join(f"; {part}" for part in (*self.rewinds, self.link) if part)
         clocks = ", ".join(f"{clock} ({self.ages[device]})" for device, clock in self.clocks.items())
         return (
-            f"{self.driver}, {self.layout}, {self.loss or 'no loss'}, clocks {clocks}: {consumers}{rewinds}"
+            f"{self.driver}, {self.layout}, {self.loss or 'no loss'}, clocks {clocks}: {consumers}{further}"
         )
 
 
 def draw_plan(seed: int, *, in_mesh: bool, with_rewinds: bool = False) -> Plan:
-    if with_rewinds:
-        return _Draw(seed, "mesh" if in_mesh else "engine", with_rewinds=True).plan()
     drivers: tuple[Driver, ...] = ("gateway", "mesh", "link", "mesh", "mesh")
-    return _Draw(seed, drivers[seed % len(drivers)] if in_mesh else "engine").plan()
+    if with_rewinds:
+        # The wrong stages have no templates for gateway files.
+        drivers = ("link", "mesh", "mesh", "mesh", "mesh")
+    driver = drivers[seed % len(drivers)] if in_mesh else "engine"
+    return _Draw(seed, driver, with_rewinds=with_rewinds).plan()
 
 
 class _Draw:
@@ -284,7 +308,7 @@ class _Draw:
         has_table = any(stage.kind == "lookup" for stage in stages)
         is_exact = all(isinstance(age, int) for age in self.ages.values()) and not consumers[0].is_handler
         if not is_exact or len(sides) > 1 or (has_table and self.loss):
-            close_s += _IDLE_S * (1 + (self.loss == "long outage") + sum(s.kind == "lookup" for s in stages))
+            close_s += IDLE_S * (1 + (self.loss == "long outage") + sum(s.kind == "lookup" for s in stages))
         frame = [*self._loss(workers), *(Fault(end_s, "reconnect", who) for who in (*self.clocks, *others))]
         frame += [row for device in self.clocks if has_table for row in self._table(device)]
         body: list[Reading | Fault] = [
@@ -307,6 +331,7 @@ class _Draw:
             ages=self.ages,
             disorder_s=self.disorder_s,
             loss=self.loss,
+            busy_s=tuple(self.seconds),
             watched=frozenset(
                 second + more for second in self.seconds for more in (0, WATCHED_S // 2, WATCHED_S)
             ),
@@ -315,7 +340,7 @@ class _Draw:
             body=tuple(body),
             horizon_s=end_s + delays_s + 1,
             # No origin ends for nine days after a rewind upstream.
-            close_s=close_s + 2 * _IDLE_S * (self.with_rewinds and close_s > end_s + _IDLE_S),
+            close_s=close_s + 2 * IDLE_S * (self.with_rewinds and close_s > end_s + IDLE_S),
             rewinds=tuple(self._rewinds(consumers, close_s, int(start.timestamp())))
             if self.with_rewinds
             else (),
@@ -323,9 +348,7 @@ class _Draw:
 
     def _has_handler(self, stages: list[Stage]) -> bool:
         """A handler records its input anew, so it passes on neither gaps nor the order between routes."""
-        is_plain = self.layout == "fleet" and not (
-            self.loss or self.with_rewinds or self.driver in ("link", "gateway")
-        )
+        is_plain = self.layout == "fleet" and not (self.loss or self.with_rewinds or self.driver == "gateway")
         return is_plain and all(stage.kind != "join" for stage in stages) and self.dice.random() < 0.4
 
     def _rewinds(self, consumers: tuple[Consumer, ...], close_s: int, start_s: int) -> Iterator[Rewind]:

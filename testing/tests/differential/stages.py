@@ -11,7 +11,7 @@ import meshfold as mf
 from meshfold.core import KeyState, Pipeline, event_time, if_else, increase, time_weighted_mean
 from testing.tests.differential.oracle import AGGREGATES, HIGH, INVALID, LOW, NO_MATCH, Stage, whole
 from testing.tests.differential.pipelines import TIME_WINDOWS
-from testing.tests.differential.plan import UNDECLARED, Plan
+from testing.tests.differential.plan import OFFICE, UNDECLARED, Plan
 
 RETENTION: Final = "90d"
 _NATIVE: Final[dict[str, Any]] = {
@@ -32,6 +32,15 @@ def input_route(plan: Plan, side: int, device: str | None = None) -> mf.Route[fl
     return mf.route(
         f"{owner}/meter/{('fuel', 'doors', 'tariffs')[side]}", float, retention=RETENTION, max_age=max_age
     )
+
+
+def price_route() -> mf.Route[float]:
+    return mf.route(f"{OFFICE}/meter/prices", float, retention=RETENTION, max_age="unbounded")
+
+
+def bill(node: mf.Node, name: str, readings: mf.Route[float], prices: mf.Route[float]) -> None:
+    """Start a lookup that does not wait, so that its results depend on the order between its inputs."""
+    node.pipe(readings).lookup_join(prices, _combine, missing="none").into(output_route(name), name=name)
 
 
 def output_route(name: str) -> mf.Route[float]:

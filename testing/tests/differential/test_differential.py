@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from testing.tests.differential import oracle
 from testing.tests.differential.check import differences, report
+from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
 from testing.tests.differential.plan import DAY_S, LOSSES, Fault, draw_plan
@@ -16,10 +18,13 @@ ENGINE_SEEDS = range(1, 301)
 MESH_SEEDS = range(1, 31)
 #: Further seeds that have found faults in the order of timers, and in the writers of a key.
 REWIND_SEEDS = (149, 190)
+#: With rewinds, its copy is behind two links, and has read results that are superseded later.
+LINK_SEED = 12
 
 
-def check(seed: int, *, in_mesh: bool, with_rewinds: bool = False) -> None:
+def check(seed: int, *, in_mesh: bool, with_rewinds: bool = False, has_link: bool = False) -> None:
     plan = draw_plan(seed, in_mesh=in_mesh, with_rewinds=with_rewinds)
+    plan = with_link(plan) if has_link else plan
     if found := differences(plan):
         pytest.fail(report(plan, found), pytrace=False)
 
@@ -55,12 +60,35 @@ def test_a_mesh_agrees_with_the_oracle(seed: int) -> None:
     check(seed, in_mesh=True)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [pytest.param(seed, marks=pytest.mark.slow if seed == 2 else pytest.mark.soak) for seed in MESH_SEEDS],
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", MESH_SEEDS)
 def test_a_rewind_in_a_mesh_agrees_with_the_oracle(seed: int) -> None:
     check(seed, in_mesh=True, with_rewinds=True)
+
+
+@pytest.mark.parametrize(
+    ("seed", "with_rewinds"),
+    [
+        pytest.param(*case, marks=pytest.mark.slow if case == (LINK_SEED, True) else pytest.mark.soak)
+        for case in product(MESH_SEEDS, (False, True))
+    ],
+)
+def test_a_copy_behind_a_link_agrees_with_the_oracle_and_with_its_original(
+    seed: int, with_rewinds: bool
+) -> None:
+    check(seed, in_mesh=True, with_rewinds=with_rewinds, has_link=True)
+
+
+def test_a_link_only_adds_to_a_plan_and_the_seeds_draw_every_kind_of_link() -> None:
+    plans = [draw_plan(seed, in_mesh=True) for seed in MESH_SEEDS]
+    linked = list(map(with_link, plans))
+    for plan, extended in zip(plans, linked, strict=True):
+        assert [step for step in extended.steps if step in plan.steps] == plan.steps
+    links = [plan.link for plan in linked if plan.link]
+    assert {(len(link.sites), link.priority) for link in links} == {
+        *product((2, 3), ("events", "tables", ""))
+    }
+    assert any(link.offline_max_s > 10 * DAY_S for link in links)
 
 
 def test_the_seeds_draw_every_stage_and_loss_and_an_outage_of_a_week() -> None:
