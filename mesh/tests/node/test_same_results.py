@@ -1,4 +1,4 @@
-"""One graph function gives the same results in a `Graph`, in the pipelines of another node, and in a replay.
+"""One graph function gives the same results in a `Graph`, on another node, at another site, and in a replay.
 
 A *case* is a function with its input and its results. A *place* runs any case.
 """
@@ -6,6 +6,7 @@ A *case* is a function with its input and its results. A *place* runs any case.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple, get_args
@@ -24,6 +25,8 @@ MS: Final = 10**6
 END_MS: Final = 60_000
 #: The minimum pause between two events, which keeps their order across routes.
 PAUSE_S: Final = 0.1
+#: Within this time, a link has found a new route and collected its events.
+DISCOVERY_S: Final = 6
 
 
 class Routes(NamedTuple):
@@ -256,7 +259,9 @@ CASES: Final = {
         queues,
         on_left(*MARKED),
         {"mailbox": MARKED, "connection": MARKED},
-        rejections=dict.fromkeys(("pipeline", "failover"), "has a queue, whose events .* would lose"),
+        rejections=dict.fromkeys(
+            ("pipeline", "failover", "linked"), "has a queue, whose events .* would lose"
+        ),
     ),
     "windows": Case(
         windows,
@@ -354,11 +359,43 @@ async def in_pipeline(
     return {name: list(stream.blocking(0)) for name, stream in streams.items()}
 
 
+async def behind_link(mesh: SimulatedMesh, case: Case, place: str) -> Outputs:
+    """The events arrive as a backlog, in which the input that began later has priority."""
+    routes = case.routes(place)
+    sent = f"sensor/{place}/>"
+    centre = await mesh.add_site("centre")
+    options = f'priority = ["{case.inputs(routes)[-1].text}"]\npayloads = ["{sent}"]'
+    await mesh.link(centre, routes=[sent], options=options)
+    worker = await centre.start("worker")
+    copies = routes._replace(left=routes.left.at_site(mesh.name), right=routes.right.at_site(mesh.name))
+    consumer = worker.pipeline(place)(partial(case.build, copies))
+    await consumer.ready()
+    streams = {name: worker.stream(routes.output(name)) for name in case.results}
+    with mesh.disconnect("relay"):
+        await produce(mesh, case, routes)
+        await mesh.advance(DISCOVERY_S)
+    outputs: dict[str, list[mf.Event[Any]]] = {name: [] for name in streams}
+
+    def has_all_results() -> bool:
+        for name, stream in streams.items():
+            outputs[name] += stream.blocking(0)
+        return all(len(rows) >= len(case.results[name]) for name, rows in results_of(outputs).items())
+
+    # The comparison shows what is missing, and what has followed.
+    with suppress(TimeoutError):
+        await mesh.until(has_all_results, 30)
+    await mesh.advance(2)
+    await consumer.close()
+    has_all_results()
+    return outputs
+
+
 #: They share one mesh with the nodes `sensor` and `worker`, and each has routes of its own.
 MESH_PLACES: Final[dict[str, Callable[[SimulatedMesh, Case, str], Awaitable[Outputs]]]] = {
     "pipeline": in_pipeline,
     "failover": partial(in_pipeline, failover=True),
     "live": partial(in_pipeline, retention=None),
+    "linked": behind_link,
 }
 
 
