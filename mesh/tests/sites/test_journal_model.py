@@ -15,7 +15,8 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
-from meshfold_mesh.log.entry import pack
+from meshfold_mesh.log.entry import pack, unpack
+from meshfold_mesh.log.reading.home_position import HomeEntry, HomePosition, pack_entries
 from meshfold_mesh.sites import journal
 from meshfold_mesh.sites.channel import Channel, Statement
 from meshfold_mesh.sites.journal import LinkJournal
@@ -97,7 +98,9 @@ class Model:
 
     def new_bundle(self) -> Bundle:
         voucher = self.random.choice([b"v"] * 9 + [bytes(600)])
-        return Bundle(self.random.randrange(9), voucher, self.random.choice([frames()] * 9 + [MALFORMED]))
+        entries = pack_entries([HomeEntry(HomePosition(self.random.randrange(9)))] * len(unpack(frames())))
+        data = self.random.choice([frames()] * 9 + [MALFORMED])
+        return Bundle(self.random.randrange(9), voucher, data, entries)
 
     def crash_and_reopen(self) -> None:
         self.db.rollback()
@@ -225,7 +228,10 @@ class Model:
             default=runs[0],
         )
         parts = [model.bundles[number] for number in run]
-        joined = Bundle(sum(part.events for part in parts), voucher, b"".join(part.frames for part in parts))
+        data = b"".join(part.frames for part in parts)
+        joined = Bundle(
+            sum(part.events for part in parts), voucher, data, b"".join(part.entries for part in parts)
+        )
         assert self.real.joined(channel, first) == (run, joined)
         for number in run:
             self.real.stored(channel, number)
