@@ -13,6 +13,8 @@ import pytest
 
 from integration.jaeger import JaegerServer, JaegerSpan
 from integration.machines import Machine
+from mesh.tests.support.linked_total import SPAN_NAMES, total_and_reading
+from meshfold.testing import SimulatedMesh, simulate
 from meshfold_mesh.node.local_mesh import LocalMesh
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(300)]
@@ -196,3 +198,20 @@ def test_jaeger_shows_a_failed_step_a_slow_step_and_the_reading_behind_an_unsamp
     for spans in (failed, slow, causes):
         assert len({span.span for span in spans}) == len(spans)
         assert [(span.name, span.warnings) for span in jaeger.trace(spans[0].trace) if span.warnings] == []
+
+
+def test_why_exports_one_trace_from_a_total_at_the_centre_to_a_reading_at_an_edge(
+    jaeger: JaegerServer,
+) -> None:
+    async def export(centre: SimulatedMesh) -> tuple[str, str]:
+        total, reading = await total_and_reading(centre)
+        why = await centre.command(f"why {total} --otlp {jaeger.otlp_url} --values --json")
+        return why.json["exported_trace"], reading
+
+    trace, reading = simulate(export)
+    by_name = {span.name: span for span in whole(jaeger, trace, len(SPAN_NAMES))}
+    first, second, mean, total = (by_name[name] for name in SPAN_NAMES)
+    assert first.parents == second.parents == ((trace, mean.span),)
+    assert (mean.parents, total.parents) == (((trace, total.span),), ())
+    assert (second.tags["meshfold.event.id"], second.tags["meshfold.node"]) == (reading, "edge@ship")
+    assert not any(span.warnings for span in by_name.values())

@@ -48,7 +48,8 @@ const HAS_ORIGIN: u64 = 32_768;
 const HAS_RESULT: u64 = 65_536;
 const PROVISIONAL: u64 = 131_072;
 const HAS_TRACE_STATE: u64 = 262_144;
-const HAS_ALL: u64 = 524_287;
+const UNPROVEN: u64 = 524_288;
+const HAS_ALL: u64 = 1_048_575;
 /// The fields of `Extra` that come before the taints.
 const HAS_EXTRA: u64 = HAS_TAINTS - 1;
 
@@ -207,7 +208,8 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
         | bit(HAS_ORIGIN, origin.is_some())
         | bit(HAS_RESULT, extra.result != 0)
         | bit(PROVISIONAL, extra.result != 0 && extra.is_provisional)
-        | bit(HAS_TRACE_STATE, e.trace_state().is_some());
+        | bit(HAS_TRACE_STATE, e.trace_state().is_some())
+        | bit(UNPROVEN, extra.is_unproven);
     put(out, has);
     put(out, zigzag(e.time.wrapping_sub(previous.device)));
     put(out, zigzag(e.ingest.wrapping_sub(previous.ingest)));
@@ -487,6 +489,9 @@ fn decode_event(m: &mut Reader, e: &mut Event, previous: Times) -> Result<(), Ba
             return Err(BatchError("tracestate"));
         }
         e.extra_mut().context = TraceContext::of_state(Some(state)).held();
+    }
+    if has & UNPROVEN != 0 {
+        e.extra_mut().is_unproven = true;
     }
     Ok(())
 }

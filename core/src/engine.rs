@@ -54,6 +54,7 @@ mod intermediate;
 mod lazy;
 mod mail;
 mod make;
+mod mirrors;
 mod newest;
 mod path;
 mod placeholders;
@@ -76,6 +77,7 @@ pub use credit::{CreditRow, Lane, Spent};
 pub use downstream::Downstream;
 pub use install::Uninstallable;
 pub use mail::Mail;
+pub use mirrors::assign_to_mirror;
 pub use newest::{KEYS_BYTES_MAX, KEYS_MAX};
 pub use path::{Intake, Path};
 pub use placeholders::{device_of, has_placeholders, set_device, site_of, with_device};
@@ -214,6 +216,8 @@ impl Edge {
 
 struct Route {
     tag: Tag,
+    /// The tag in the ids of its events. Only that of a mirror differs from `tag`.
+    home: Tag,
     codec: Codec,
     /// Length of the longest path to this route from a route that no operator writes.
     rank: u32,
@@ -289,6 +293,8 @@ pub struct Engine {
     incarnation: Tag,
     routes: routes::Routes,
     by_tag: HashMap<Tag, usize>,
+    /// The mirrors, by the tags of their routes at home.
+    mirrors: HashMap<Tag, Vec<usize>>,
     /// The tags of the intermediate routes.
     intermediate: HashSet<Tag>,
     edges: IdMap<Edge>,
@@ -364,6 +370,7 @@ impl Engine {
             incarnation,
             routes: routes::Routes::default(),
             by_tag: HashMap::new(),
+            mirrors: HashMap::new(),
             intermediate: HashSet::new(),
             edges: IdMap::default(),
             nodes: IdMap::default(),
@@ -423,6 +430,7 @@ impl Engine {
         }
         self.routes.push(Route {
             tag,
+            home: tag,
             codec,
             rank: 0,
             next_seq: 1,
@@ -535,8 +543,10 @@ impl Engine {
 
     /// Return a retained event.
     pub fn find(&self, id: EventId) -> Option<&Arc<Event>> {
-        let route = *self.by_tag.get(&id.route)?;
-        self.routes[route].find(id)
+        let own = self
+            .index(id.route)
+            .and_then(|route| self.routes[route].find(id));
+        own.or_else(|| self.find_mirrored(id))
     }
 
     /// Refuse new events from now on.

@@ -119,7 +119,7 @@ pub struct EventId {
 /// The envelope and payload of one event. The fields of `Extra` can be read as if they were fields of `Event`.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Event {
-    /// Tag of the route's address.
+    /// Tag of the route's address at the site that published the event. See `local_route`.
     pub route: Tag,
     /// The graph that published the event.
     pub producer: Tag,
@@ -182,6 +182,10 @@ pub struct Extra {
     pub result: u64,
     /// Whether another update of that result will follow.
     pub is_provisional: bool,
+    /// For an event of another site: the tag of the mirror that has it here. A batch does not contain this.
+    pub mirror: Option<Tag>,
+    /// Whether it is from a snapshot of another site, and nothing proves that its producer belongs to that site.
+    pub is_unproven: bool,
 }
 
 static USUAL: Extra = Extra {
@@ -203,6 +207,8 @@ static USUAL: Extra = Extra {
     origin: Origin::LOCAL,
     result: 0,
     is_provisional: false,
+    mirror: None,
+    is_unproven: false,
 };
 
 /// Parents as ranges. A single range needs no allocation, because most derived events have one parent.
@@ -307,6 +313,12 @@ impl Event {
     /// The default trace: that of the event at which the chain of causes began.
     pub fn usual_trace(&self) -> [u8; 16] {
         root_trace(&self.causality.unwrap_or_else(|| self.id()))
+    }
+
+    /// The tag of the route that has the event at this site.
+    #[inline]
+    pub fn local_route(&self) -> Tag {
+        self.mirror.unwrap_or(self.route)
     }
 
     /// The id of the event.

@@ -273,10 +273,10 @@ impl Origin {
     /// Like `of`, for an event of another producer.
     pub fn of_remote(event: &Event) -> Self {
         if event.origin.is_default() {
-            return OriginId::remote(event.route, event.producer, 0).into();
+            return OriginId::remote(event.local_route(), event.producer, 0).into();
         }
         let mut origin = event.origin.in_batch().named_after(event);
-        let remote = |id: &OriginId| id.written_by(event.route, event.producer);
+        let remote = |id: &OriginId| id.written_by(event.local_route(), event.producer);
         origin.others = origin.others.map(|ids| ids.iter().map(remote).collect());
         origin.id = remote(&origin.id);
         origin

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Event, EventId, ParentRange, mix};
+use crate::event::{Event, EventId, ParentRange, Tag, mix};
 use crate::operator::Item;
 use crate::registry::LINEAGE_TRUNCATED;
 pub use context::{ITEM_LINKS_MAX, TraceContext, valid_state};
@@ -99,6 +99,8 @@ pub struct SpanRecord {
     pub stage: Option<String>,
     /// The number of the attempt, from 1. 0 if the span is not one.
     pub attempt: u32,
+    /// See `Extra::mirror`. An item does not have it, so it can be None for a stage, too.
+    pub mirror: Option<Tag>,
 }
 
 /// The error of a span whose stage has failed in the engine.
@@ -159,16 +161,19 @@ impl SpanRecord {
             window: None,
             stage: None,
             attempt: 0,
+            mirror: event.mirror,
         }
     }
 
     /// Like `of`, for an item at a stage. None if it is not sampled.
     #[cold]
-    fn of_item(item: &Item) -> Option<Box<Self>> {
+    fn of_item(item: &Item, open: &[Self]) -> Option<Box<Self>> {
         let parent = item.link()?;
         let context = item.lineage.context.as_deref().cloned().unwrap_or_default();
+        let entered = open.iter().rfind(|record| record.event == item.id);
         let mut record = Self {
             event: item.id,
+            mirror: entered.and_then(|record| record.mirror),
             trace: parent.trace,
             parent: Some(parent.span),
             correlation: item.correlation.clone(),
@@ -376,7 +381,7 @@ impl Tracer {
     /// Return the record of an item at a stage, if it is sampled and recording is on.
     #[inline]
     pub(crate) fn of_item(&self, item: &Item) -> Option<Box<SpanRecord>> {
-        (item.lineage.sampled && self.on).then(|| SpanRecord::of_item(item))?
+        (item.lineage.sampled && self.on).then(|| SpanRecord::of_item(item, &self.open))?
     }
 
     /// Return a span id that was not used before.

@@ -96,7 +96,7 @@ impl Event {
         self.value.get().map_or(Ok(()), |value| visit.call(value))
     }
 
-    /// The id of the event as text: base32 of producer, incarnation, route tag and number.
+    /// The id of the event as text: base32 of producer, incarnation, route tag and number. It is the same at every site.
     #[getter]
     fn id(&self) -> String {
         id_text(&self.inner.id())

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use meshfold_core::batch;
-use meshfold_core::engine::{RUN_MAX, set_device};
+use meshfold_core::engine::{RUN_MAX, assign_to_mirror, set_device};
 use meshfold_core::event::{Event as Inner, Tag};
 use meshfold_core::expr::Expr;
 use meshfold_core::format_level::FormatLevel;
@@ -83,7 +83,7 @@ pub(crate) fn unpack_events(r: &Bound<'_, RouteBase>, mut data: &[u8]) -> PyResu
     while !data.is_empty() {
         let next = data.split_first_chunk().and_then(|(length, rest)| {
             let (body, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-            let event = record::decode(body).filter(|event| event.route == r.get().tag)?;
+            let event = record::decode(body).filter(|event| event.local_route() == r.get().tag)?;
             Some((event, rest))
         });
         let (event, rest) = next.ok_or_else(|| invalid(r.py()))?;
@@ -109,14 +109,15 @@ pub(crate) fn batch_events(
     indices: Option<Vec<usize>>,
 ) -> PyResult<Vec<Event>> {
     let bits = taint_bits(r.py(), taints)?;
-    let route = r.get().tag;
+    let route = r.get().home;
     let events = match &indices {
         Some(indices) => {
             batch::scan::decode_at(meta, payload, (route, producer, incarnation), indices)
         }
         None => batch::decode(meta, payload, route, producer, incarnation),
     };
-    let events = events.map_err(|_| invalid(r.py()))?.into_iter();
+    let mut events = events.map_err(|_| invalid(r.py()))?;
+    assign_to_mirror(&mut events, route, r.get().tag);
     let wrap = |mut event: Inner| {
         event.taints = meshfold_core::taint::join(event.taints, bits);
         if let Some(device) = device {
@@ -124,7 +125,7 @@ pub(crate) fn batch_events(
         }
         Event::new(Arc::new(event), r.clone().unbind())
     };
-    Ok(events.map(wrap).collect())
+    Ok(events.into_iter().map(wrap).collect())
 }
 
 /// Return the two sections of the events of a batch from index `start` up to `stop`, which is not included.
@@ -150,28 +151,10 @@ pub(crate) fn slice_batch(
     ))
 }
 
-/// Return the metadata section of a batch for another route. Its events keep their traces, and the beginning of their causes.
+/// Return a metadata section whose events get ids with the tag of their mirror. See `Extra::is_unproven`.
 #[pyfunction]
-pub(crate) fn move_batch(
-    py: Python<'_>,
-    meta: &[u8],
-    source: (Tag, Tag, Tag),
-    to: Tag,
-) -> PyResult<Vec<u8>> {
-    let (route, producer, incarnation) = source;
-    let events = batch::decode(meta, None, route, producer, incarnation);
-    let moved = |mut event: Inner| {
-        // The default trace follows from the causality.
-        let causality = event.causality.unwrap_or_else(|| event.id());
-        event.extra_mut().causality = Some(causality);
-        event.route = to;
-        Arc::new(event)
-    };
-    let events = events.map_err(|_| invalid(py))?.into_iter();
-    Ok(batch::encode_meta(
-        &events.map(moved).collect::<Vec<_>>(),
-        batch::level_of(meta),
-    ))
+pub(crate) fn mark_unproven(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<u8>> {
+    batch::edit_meta(meta, |event| event.extra_mut().is_unproven = true).map_err(|_| invalid(py))
 }
 
 /// Return the two sections of one batch with the events of several, each given as (metadata, payloads, number of
@@ -222,7 +205,7 @@ pub(crate) fn push_events(
     let batch_of = |at: usize| {
         stored_ns
             .get(at)
-            .map(|time| (*time, events[at].inner.route))
+            .map(|time| (*time, events[at].inner.local_route()))
     };
     let (mut start, mut refused) = (0, 0);
     while start < events.len() {

@@ -82,7 +82,7 @@ impl State {
 
     /// The route of an event.
     pub(crate) fn route_of(&self, py: Python<'_>, event: &Inner) -> Option<Py<RouteBase>> {
-        let index = self.engine.index(event.route)?;
+        let index = self.engine.index(event.local_route())?;
         Some(self.routes[index].clone_ref(py))
     }
 

@@ -52,7 +52,7 @@ impl State {
 impl GraphBase {
     /// Wrap an event that a route retains. If that has placeholders, the event may be of another route.
     pub(crate) fn retained_event(&self, r: &Bound<'_, RouteBase>, inner: Arc<Inner>) -> Event {
-        let is_foreign = inner.route != r.get().tag;
+        let is_foreign = inner.local_route() != r.get().tag;
         let own = is_foreign.then(|| self.state().route_of(r.py(), &inner));
         Event::new(inner, own.flatten().unwrap_or_else(|| r.clone().unbind()))
     }

@@ -11,15 +11,6 @@ use crate::event::{Event, taint_names};
 use crate::graph::GraphBase;
 use crate::route::RouteBase;
 
-impl GraphBase {
-    /// The address of the route with this tag. Empty if there is none.
-    pub(crate) fn route_text(&self, tag: Tag) -> String {
-        let state = self.state();
-        let index = state.engine.index(tag);
-        index.map_or_else(String::new, |index| state.routes[index].get().text.clone())
-    }
-}
-
 /// Return all events that a route retains or has queued, oldest first.
 #[pyfunction]
 pub(crate) fn kept(

@@ -15,6 +15,8 @@ use crate::records::RecordCodec;
 #[pyclass(subclass, frozen, module = "meshfold_native")]
 pub(crate) struct RouteBase {
     pub(crate) tag: Tag,
+    /// The tag in the ids of its events. Only that of a mirror differs from `tag`.
+    pub(crate) home: Tag,
     pub(crate) codec: Codec,
     /// Whether the values have tensors, which share their memory with the payload.
     pub(crate) has_tensors: bool,
@@ -45,9 +47,10 @@ impl RouteBase {
 #[pymethods]
 impl RouteBase {
     #[new]
-    #[pyo3(signature = (tag, codec, schema, text, *_args, **_kwargs))]
+    #[pyo3(signature = (tag, home, codec, schema, text, *_args, **_kwargs))]
     fn new(
         tag: Tag,
+        home: Tag,
         codec: &str,
         schema: Bound<'_, PyAny>,
         text: String,
@@ -61,6 +64,7 @@ impl RouteBase {
                 .transpose()?
                 .map(Bound::unbind),
             tag,
+            home,
             codec: Codec::named(codec),
             has_tensors: codec == "tensor",
             schema_id: schema.getattr("id")?.extract()?,

@@ -181,7 +181,15 @@ fn row<'py>(py: Python<'py>, route: &str, r: &SpanRecord) -> PyResult<Bound<'py,
 
 impl GraphBase {
     fn span_row<'py>(&self, py: Python<'py>, record: &SpanRecord) -> PyResult<Bound<'py, PyTuple>> {
-        row(py, &self.route_text(record.event.route), record)
+        let route = {
+            let state = self.state();
+            let index = match record.mirror {
+                Some(tag) => state.engine.index(tag),
+                None => state.engine.route_of(record.event),
+            };
+            index.map_or_else(String::new, |index| state.routes[index].get().text.clone())
+        };
+        row(py, &route, record)
     }
 
     pub(crate) fn set_open_span(&self, open_span: Option<Py<PyAny>>) {

@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
+use meshfold_core::engine::has_placeholders;
 use meshfold_core::payload::Payload;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -147,6 +148,9 @@ impl GraphBase {
             let text = &route.get().text;
             state.engine.set_lane(index, lane_of(text));
             state.engine.name_route(index, text);
+            if route.get().home != route.get().tag && !has_placeholders(text) {
+                state.engine.set_home(index, route.get().home);
+            }
             if text.split('.').nth(1) == Some("ephemeral") {
                 state.engine.undeclared(index);
             }

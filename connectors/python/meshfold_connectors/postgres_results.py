@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
-from meshfold_core.model.results import ResultKey, result_key
+from meshfold_core.model.results import ResultKey
 
 __all__ = ("FLAG_COLUMN", "StoredRow", "changes", "signed")
 
@@ -54,11 +54,19 @@ def changes(
     inserted: list[Event[Any]] = []
     replaced: list[StoredRow] = []
     for event in events:
-        known = rows.get(result_key(event), ())
+        key = parse_event_id(event.id)[2], event.device, event.result_id
+        known = [row for row in rows.get(key, ()) if _is_of_same_site(row, event)]
         if not (event.provisional and any(_is_as_recent(row, event) for row in known)):
             inserted.append(event)
             replaced += (row for row in known if row.provisional)
     return inserted, replaced
+
+
+def _is_of_same_site(row: StoredRow, event: Event[Any]) -> bool:
+    """Routes of the same name have one tag at all sites, and the sinks of several may share a table."""
+    if event.site is None or (event.device or "").partition("/")[0] == event.site:
+        return True
+    return parse_event_id(row.event_id)[0] == event.producer
 
 
 def _is_as_recent(row: StoredRow, event: Event[Any]) -> bool:

@@ -15,6 +15,7 @@ from meshfold_core.kernel.kernel import SeqRange
 from meshfold_core.kernel.replay import Replayed
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.event import Event
+from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_native import find_event, redact, refuse_coroutine
@@ -187,9 +188,9 @@ class GraphView:
         :raises PayloadGone: if the graph no longer retains the payload
         """
         self._authorizer.require(Action.PAYLOAD_OPEN, event.route)
-        retained = find_event(self._graph, event.producer, event.incarnation, event.route.tag, event.seq)
+        retained = find_event(self._graph, *parse_event_id(event.id))
         self._access.record(self.principal, Action.PAYLOAD_OPEN, event.route.addr, True, "opens", event.seq)
-        if retained is None or retained.payload is None:
+        if retained is None or retained.payload is None or retained.route.addr != event.route.addr:
             raise PayloadGone(
                 f"the payload of {event.id} is no longer retained",
                 fix="open payloads earlier, or retain more with graph.flow.retain",

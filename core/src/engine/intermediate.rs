@@ -53,7 +53,9 @@ impl Engine {
                     ..range.last_id()
                 };
                 let own = [id.range()];
-                for range in self.find(id).map_or(&own[..], |event| &event.parents) {
+                // A mirror is not intermediate, although a route of the same name may be.
+                let event = self.find(id).filter(|event| event.mirror.is_none());
+                for range in event.map_or(&own[..], |event| &event.parents) {
                     whole &= add_range(&mut ranges, *range);
                 }
             }

@@ -45,7 +45,7 @@ impl Engine {
         let origin = if source.producer == self.producer && !origin.is_empty() {
             origin.to_owned()
         } else {
-            let index = self.index(source.route);
+            let index = self.index(source.local_route());
             let text = index.map_or("", |index| &self.routes[index].forwarded.route);
             let producer = u64::from_be_bytes(source.producer);
             format!("{producer:016x}@{first:.200}@{text}")

@@ -71,6 +71,8 @@ impl Engine {
                 origin,
                 result: input.result.0,
                 is_provisional: input.result.0 != 0 && input.result.1,
+                mirror: None,
+                is_unproven: false,
             }
             .held(),
         })
@@ -169,6 +171,8 @@ impl Engine {
                 origin: std::mem::take(&mut item.origin).in_epoch(self.routes[route].epoch),
                 result: item.result,
                 is_provisional: item.is_provisional,
+                mirror: None,
+                is_unproven: false,
             })),
         })
     }

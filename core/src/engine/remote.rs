@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::path::{Intake, Path};
-use super::{Engine, Refused, Route, TRACKS_MAX};
+use super::{Engine, Refused, Route, TRACKS_MAX, assign_to_mirror};
 use crate::batch;
 use crate::counters::Counters;
 use crate::event::{Event, Tag};
@@ -125,9 +125,7 @@ impl Engine {
         incarnation: Tag,
         taints: u64,
     ) -> Result<Incoming, Refused> {
-        let tag = self.routes[route].tag;
-        let events = batch::decode(sections.0, sections.1, tag, producer, incarnation)
-            .map_err(Refused::Batch)?;
+        let events = self.routes[route].decode(sections, producer, incarnation)?;
         let (first, last) = (events[0].seq, events[events.len() - 1].seq);
         let incoming = Incoming {
             producer,
@@ -155,11 +153,9 @@ impl Engine {
         next: u64,
         taints: u64,
     ) -> Result<Incoming, Refused> {
-        let tag = self.routes[route].tag;
         let mut waiting = VecDeque::new();
-        for (meta, payload) in batches {
-            let events = batch::decode(meta, *payload, tag, producer, incarnation);
-            waiting.extend(events.map_err(Refused::Batch)?);
+        for sections in batches {
+            waiting.extend(self.routes[route].decode(*sections, producer, incarnation)?);
         }
         let incoming = Incoming {
             producer,
@@ -332,6 +328,20 @@ impl Engine {
             .iter()
             .map(|t| (t.producer, t.incarnation, t.counters, t.last, t.attach))
             .collect()
+    }
+}
+
+impl Route {
+    fn decode(
+        &self,
+        (meta, payload): (&[u8], Option<&[u8]>),
+        producer: Tag,
+        incarnation: Tag,
+    ) -> Result<Vec<Event>, Refused> {
+        let events = batch::decode(meta, payload, self.home, producer, incarnation);
+        let mut events = events.map_err(Refused::Batch)?;
+        assign_to_mirror(&mut events, self.home, self.tag);
+        Ok(events)
     }
 }
 

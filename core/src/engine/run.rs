@@ -90,7 +90,8 @@ impl Engine {
         taints: u64,
         ingest: i64,
     ) -> Option<Receipt> {
-        let section = payload?;
+        // Columns cannot say that their events are in a mirror.
+        let section = payload.filter(|_| self.routes[route].home == self.routes[route].tag)?;
         let columns = batch::columns(meta, section)?;
         let (first, count) = (columns.first, columns.times.len());
         let taints = taint::join(columns.taints, taints);

@@ -413,6 +413,7 @@ impl Chunk {
                     == (first.key.is_some(), &first.clock, &first.correlation)
                 && event.labels == first.labels
                 && event.causality.is_none()
+                && event.mirror.is_none()
                 && event.origin.is_default()
                 && event.result == 0
                 && !event.is_intermediate
@@ -653,6 +654,8 @@ impl Chunk {
             origin: self.common.origin.clone().in_epoch(on.epoch),
             result: 0,
             is_provisional: false,
+            mirror: None,
+            is_unproven: false,
         };
         let nothing = !derived && causality == own && self.keys.is_none() && self.common.is_usual();
         Event {

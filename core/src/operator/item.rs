@@ -152,7 +152,7 @@ impl Item {
             origin: Origin::of(event),
             result: match event.result {
                 result if result == 0 || event.seq_link == 0 => result,
-                result => digest(&[&event.route, &event.producer, &result.to_be_bytes()]),
+                result => digest(&[&event.local_route(), &event.producer, &result.to_be_bytes()]),
             },
             is_provisional: event.is_provisional,
         })

@@ -4,6 +4,7 @@
 //! magic 4 "MFR1" | length 4 | index 8 | token 8 | schema id 8 | schema version 4 | place 4 | head crc 4 | body crc 4 | body
 //! body: route 8 | producer 8 | incarnation 8 | metadata length 4 | metadata section | payload section      (MB1, one event)
 //! ```
+//! For an event of another site, the metadata length has its highest bit set, and the 8 bytes of the mirror's tag follow.
 //! Integers are big-endian, and checksums are CRC32C. `place` is the position of the record in its append. All records
 //! of an append are acknowledged together. So a gap among them is not damage if no later append follows: the append was
 //! interrupted.
@@ -74,6 +75,9 @@ impl Head {
     }
 }
 
+/// Added to the length of the metadata if the body ends with the tag of a mirror.
+const MIRRORED: u32 = 1 << 31;
+
 /// Encode the body of an event.
 pub fn body(event: &Arc<Event>) -> Vec<u8> {
     let (meta, payload) = batch::encode(std::slice::from_ref(event), FormatLevel::FIRST);
@@ -81,9 +85,11 @@ pub fn body(event: &Arc<Event>) -> Vec<u8> {
     for tag in [event.route, event.producer, event.incarnation] {
         body.extend_from_slice(&tag);
     }
-    body.extend_from_slice(&(meta.len() as u32).to_be_bytes());
+    let length = meta.len() as u32 | event.mirror.map_or(0, |_| MIRRORED);
+    body.extend_from_slice(&length.to_be_bytes());
     body.extend_from_slice(&meta);
     body.extend_from_slice(&payload);
+    body.extend(event.mirror.iter().flatten());
     body
 }
 
@@ -113,12 +119,20 @@ pub fn encode(
 pub fn decode(body: &[u8]) -> Option<Event> {
     let tag = |at: usize| -> Option<Tag> { body.get(at..at + 8)?.try_into().ok() };
     let (route, producer, incarnation) = (tag(0)?, tag(8)?, tag(16)?);
-    let meta_end = 28 + u32_at(body.get(..28)?, 24) as usize;
+    let length = u32_at(body.get(..28)?, 24);
+    let (body, mirror) = match length & MIRRORED {
+        0 => (body, None),
+        _ => body
+            .split_last_chunk()
+            .map(|(rest, tag)| (rest, Some(*tag)))?,
+    };
+    let meta_end = 28 + (length & !MIRRORED) as usize;
     let meta = body.get(28..meta_end)?;
     let mut events =
         batch::decode(meta, Some(&body[meta_end..]), route, producer, incarnation).ok()?;
-    match events.len() {
-        1 => events.pop(),
-        _ => None,
+    let mut event = events.pop().filter(|_| events.is_empty())?;
+    if mirror.is_some() {
+        event.extra_mut().mirror = mirror;
     }
+    Some(event)
 }

@@ -92,7 +92,7 @@ class DiskModel(Model):
         await self.checkpoints.open()
         self.has_committed = False
         assert self.outputs.calls == ["open"]
-        assert self.checkpoints.producer_id == ProducerId.of_task(TASK, failover=False)
+        assert self.checkpoints.producer_id == ProducerId.of_task(TASK)
 
     async def crash_and_reopen(self) -> None:
         await self.committer.scope.close()

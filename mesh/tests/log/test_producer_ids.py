@@ -8,14 +8,12 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.forgery import store_as, store_false_snapshot
+from mesh.tests.support.forgery import role_group, store_as, store_false_snapshot, task_id
 from mesh.tests.support.node_parts import parts_of
 from meshfold.core.errors import GrantDenied
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.node.appender import _id_of
-from meshfold_mesh.protocol.producer_groups import group_id
 
 RULES = """
 [roles.writer]
@@ -71,7 +69,7 @@ async def test_a_writer_can_neither_suppress_nor_forge_the_outputs_of_a_task(
     (first,) = await device.history(ALARMS)
     with pytest.raises(GrantDenied):
         await device._lifecycle.reply(parts_of(device).store.routes.log.groups.join(ALARMS.addr, "alarm"))
-    stolen = ProducerId.of_task(TASK, failover=failover).with_incarnation(first.incarnation)
+    stolen = task_id(device, TASK, failover=failover).with_incarnation(first.incarnation)
     await store_as(device, ALARMS, stolen, 2, [-1, -2], token=99)
     await mesh.command("node retire device-1")
     mesh.allow_failures("device-1")
@@ -100,7 +98,7 @@ async def test_outputs_outlast_the_permission_of_their_signer_which_cannot_add_a
     await mesh.apply(RULES.replace('runner = ["ctl-*"]', 'runner = ["ctl-2"]'))
     await mesh.advance("10s")
     (first,) = await pager.history(ALARMS)
-    stolen = ProducerId.of_task(TASK, failover=True).with_incarnation(first.incarnation)
+    stolen = task_id(kiln, TASK).with_incarnation(first.incarnation)
     await store_as(former, ALARMS, stolen, 2, [-1], token=1)
     await store_as(former, ALARMS, stolen, 2, [-2])
     await kiln.publish(CELSIUS, 2)
@@ -129,13 +127,13 @@ async def test_the_producers_of_append_belong_to_their_node_or_their_token(
     await append(two, 2, 1)
     await append(await mesh.restart("device-1"), 1, 1)
     await append(two, -1, 1, as_token=True)
-    await store_as(two, ALARMS, _id_of("token:till/p", group_id("roles server")), 1, [-2])
+    await store_as(two, ALARMS, _id_of("token:till/p", role_group(pager, "server")), 1, [-2])
     await append(api_1, 3, 1, as_token=True)
     await append(api_2, 3, 1, as_token=True)
     assert await history(pager) == [1, 2, -1, -2, 3]
     await mesh.apply(RULES.replace('"device-*"]', '"device-*", "api-1"]'))
     await mesh.advance("35s")
-    await store_as(api_1, ALARMS, _id_of("token:till/p", group_id("roles server")), 2, [-3])
+    await store_as(api_1, ALARMS, _id_of("token:till/p", role_group(pager, "server")), 2, [-3])
     await append(api_2, 4, 2, as_token=True)
     assert await history(pager) == [1, 2, -1, -2, 3, -3, 4]
 
@@ -173,7 +171,7 @@ async def test_another_site_accepts_a_group_only_from_its_members(simulated_mesh
     await kiln.publish(CELSIUS, 1)
     await mesh.until(lambda: paged)
     (first,) = await device.history(ALARMS)
-    stolen = ProducerId.of_task(TASK, failover=True).with_incarnation(first.incarnation)
+    stolen = task_id(kiln, TASK).with_incarnation(first.incarnation)
     await store_as(device, ALARMS, stolen, 2, [-1])
     await mesh.stop("ctl-1")
     await mesh.start(("ctl-2", controller()))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.forgery import store_as
+from mesh.tests.support.forgery import store_as, task_id
 from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.records import CHANGELOG_RECORD, ChangelogRecord
@@ -42,7 +42,7 @@ def controller(name: str) -> Any:
 
 async def store_future_outputs(node: mf.Node) -> None:
     (first,) = await node.history(ALARMS)
-    stolen = ProducerId.of_task(TASK, failover=True).with_incarnation(first.incarnation)
+    stolen = task_id(node, TASK).with_incarnation(first.incarnation)
     await store_as(node, ALARMS, stolen, 2, [-1, -2, -3], token=1)
 
 

@@ -114,8 +114,11 @@ async def test_a_lazy_payload_crosses_only_when_it_is_opened_and_the_rules_allow
     office.graph.observe(PICTURES.at_site("edge"), events.append)
     office.read(PICTURES.at_site("edge"))
     press.share(PICTURES)
-    press.graph.payloads.publish_file(PICTURES, path)
+    forwarded = mf.route("office/line/pictures", bytes)
+    office.graph.pipe(PICTURES.at_site("edge")).dedupe().into(forwarded)
+    published = press.graph.payloads.publish_file(PICTURES, path)
     await centre.until(lambda: events)
+    assert events[0].id == published.id
     assert (await centre.command("link show edge --json")).json["received_bytes"] < 20_000
     with pytest.raises(GrantDenied, match="`payloads`"):
         await office.graph.payloads.aopen(events[0])
@@ -124,6 +127,7 @@ async def test_a_lazy_payload_crosses_only_when_it_is_opened_and_the_rules_allow
     )
     await centre.advance(5)
     assert (await office.graph.payloads.aopen(events[0])).value == picture
+    assert (await office.graph.payloads.aopen(forwarded)).value == picture
 
 
 async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_producer(

@@ -107,7 +107,7 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
             async with end(bergen):
                 got += await consume_all(bergen, FROM_OSLO, at_least=1)
                 await eventually(lambda: sites.verify(folder).equal)
-        for field in ("producer", "incarnation", "seq", "value", "time", "key", "parents", "trace"):
+        for field in ("id", "value", "time", "key", "parents", "traceparent"):
             assert [getattr(one, field) for one in got] == [getattr(one, field) for one in sent]
         assert {one.site for one in got} == {"oslo"} and {one.site for one in sent} == {None}
         # A node that shares the same route does not pass the other site's events on as its own.

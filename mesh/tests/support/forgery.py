@@ -9,11 +9,13 @@ from typing import Any
 from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Route
 from meshfold.mesh import Node
-from meshfold_mesh.log import ProducerId, ReaderOffset
+from meshfold_mesh.log import ProducerId, ReaderOffset, Sections
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader
 from meshfold_mesh.log.offset import EARLIER_RUNS
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.snapshots import load_values
+from meshfold_mesh.member.consumer_names import TaskName
+from meshfold_mesh.protocol.producer_groups import consumer_group, group_id, group_name
 
 
 async def store_as(
@@ -37,6 +39,17 @@ async def _store_as(
     await writer.append(batch, EntryHeader(token, producer_id), route.schema.id)
 
 
+def task_id(node: Node, task: TaskName, *, failover: bool = True) -> ProducerId:
+    """Return the producer id that a task has in the mesh of a node."""
+    group = consumer_group(parts_of(node).me.mesh_fingerprint, task.consumer)
+    return ProducerId.of_task(task, group if failover else b"")
+
+
+def role_group(node: Node, role: str) -> bytes:
+    """Return the group of the nodes that write for tokens with a role, in the mesh of a node."""
+    return group_id(parts_of(node).me.mesh_fingerprint, group_name(f"roles {role}"))
+
+
 async def store_false_snapshot(node: Node, route: Route[Any], *, row_key: str | None = None) -> None:
     """Store the latest values of a route in a snapshot that claims to include all future events, too.
 
@@ -57,10 +70,28 @@ async def _store_false_snapshot(node: Node, route: Route[Any], row_key: str | No
         reader.offset.touch(source).last_hlc = 2**63
         reader.offset.touch(source).snapshot_ms = time.time_ns()
         reader.offset.touch(source[:8] + EARLIER_RUNS + source[8:16]).add(1, 2**63)
+    await _store_snapshot(node, route, values.snapshot())
+
+
+async def copy_snapshot(owner: Node, thief: Node, route: Route[Any]) -> None:
+    """Store the latest values that a route has in the mesh of `owner` as a snapshot of `thief`."""
+
+    async def load() -> list[Sections]:
+        session = parts_of(owner)
+        log = session.store.routes.log
+        async with log.follow([route], ReaderOffset()) as reader:
+            return (await load_values(session.diagnostics.refusals, log, reader))[route.address].snapshot()
+
+    parts = await owner._lifecycle.reply(load())
+    await thief._lifecycle.reply(_store_snapshot(thief, route, parts))
+
+
+async def _store_snapshot(node: Node, route: Route[Any], parts: list[Sections]) -> None:
+    log = parts_of(node).store.routes.log
     stamp = await log.wait_for_stamp(route)
     options = ShareOptions.of(route)
     declared = await log.declare(route, options.delivery, options.retention)
-    for part in values.snapshot():
+    for part in parts:
         await log.store_with_retries(
             route, log.seal(route, part, stamp, EntryHeader(), SNAPSHOT_SCHEMA), declared
         )

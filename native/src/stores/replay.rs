@@ -61,7 +61,7 @@ pub(crate) fn restore(
     let mut events = Vec::with_capacity(packed.len());
     for bytes in &packed {
         let event = meshfold_stores::record::decode(bytes);
-        let Some(event) = event.filter(|event| event.route == r.get().tag) else {
+        let Some(event) = event.filter(|event| event.local_route() == r.get().tag) else {
             let what = format!(
                 "{} bytes stored for {} are not a valid event",
                 bytes.len(),

@@ -12,6 +12,7 @@ from msgspec import structs
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 import meshfold as mf
+from mesh.tests.support.linked_total import SPAN_NAMES, total_and_reading
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.lineage import PAGE_CAUSES, unknown_event
 from meshfold_ops.cli.cause_trace import cause_spans
@@ -81,3 +82,15 @@ def test_repeated_denied_and_very_old_causes_are_valid_spans() -> None:
         "meshfold.event.id": "a",
         "meshfold.omitted": "causes unknown: reading its route is not granted",
     }
+
+
+@pytest.mark.slow
+async def test_one_trace_leads_from_a_total_at_the_centre_to_a_reading_at_an_edge(
+    simulated_mesh: SimulatedMesh, receiver: tuple[str, list[Any]]
+) -> None:
+    url, spans = receiver
+    total, reading = await total_and_reading(simulated_mesh)
+    await simulated_mesh.command(f"why {total} --otlp {url} --values")
+    assert [span.name for span in spans] == SPAN_NAMES
+    assert [span.parent_span_id for span in spans] == [spans[2].span_id] * 2 + [spans[3].span_id, b""]
+    assert len({span.trace_id for span in spans}) == 1 and reading in str(spans[1])

@@ -27,11 +27,12 @@ from meshfold_security.frame import SIGNATURE_BYTES
 from meshfold_security.identity import Identity
 from meshfold_security.issuer import Issuer, IssuerCertificate, Trust
 from meshfold_security.key_tree import KeyTree, commitment, unwrap, wrap
-from meshfold_security.keys import verify
+from meshfold_security.keys import NodeKeys, verify
 
-__all__ = ("Voucher",)
+__all__ = ("Voucher", "sign_membership")
 
 DOMAIN: Final = b"MT1 voucher"
+MEMBERSHIP_DOMAIN: Final = b"MT1 membership"
 BOX_BYTES: Final = 112
 _Bytes32 = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
@@ -46,9 +47,15 @@ class _Statement(msgspec.Struct, array_like=True):
     commitments: tuple[_Bytes32, _Bytes32]
     description: bytes
     groups: dict[bytes, bool]
+    membership: bytes
 
 
 _STATEMENT: Final = Codec("link.voucher", _Statement)
+
+
+def sign_membership(keys: NodeKeys, fingerprint: str) -> bytes:
+    """Return a node's signature that it belongs to the mesh with a fingerprint."""
+    return keys.sign(MEMBERSHIP_DOMAIN, fingerprint.encode())
 
 
 def _box(keys: Mapping[str, bytes], voters_pub: bytes, mirror: Address) -> bytes:
@@ -70,9 +77,11 @@ class Voucher:
     commitments: Mapping[str, bytes]
     #: the description of the frames' schema; empty if the voters had none
     description: bytes
-    #: the producer groups that the producer has joined, each with whether it still belonged to that
+    #: the names of the groups that the producer has joined, each with whether it still belonged to that
     groups: Mapping[bytes, bool]
     raw: bytes
+    #: the producer's result of `sign_membership`
+    membership: bytes
 
     @staticmethod
     def write(
@@ -87,6 +96,7 @@ class Voucher:
         mirror: Address,
         description: bytes = b"",
         groups: Mapping[bytes, bool] | None = None,
+        membership: bytes = b"",
     ) -> bytes:
         """Sign a voucher as a voter.
 
@@ -115,6 +125,7 @@ class Voucher:
                 (meta, payload),
                 description,
                 dict(groups or {}),
+                membership,
             )
         )
         return body + issuer.sign(DOMAIN, body) + _box(keys, voters_pub, mirror)
@@ -149,7 +160,17 @@ class Voucher:
             signed_data.description,
             signed_data.groups,
             raw,
+            signed_data.membership,
         )
+
+    def check_membership(self) -> None:
+        """Check that the producer itself claims to belong to the mesh that vouches for it.
+
+        Otherwise a site could pass on the frames of another site as its own, with the same event ids.
+
+        :raises FrameRejected: with reason `sig` if it does not
+        """
+        verify(self.producer.node_pub, MEMBERSHIP_DOMAIN, self.fingerprint.encode(), self.membership)
 
     def open(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address) -> dict[str, bytes]:
         """Return the keys by class, as a voter of the receiving mesh.

@@ -270,9 +270,9 @@ class Address:
             self.plane, "logical", self.owner, self.family, self.stream, _USUAL_VARIANTS[self.plane]
         )
 
-    @property
+    @cached_property
     def home_tag(self) -> bytes:
-        """The tag of a remote route at its own site."""
+        """The tag in the ids of the route's events. For a remote route, that is its tag at its own site."""
         if self.layer == "site" and re.fullmatch(_HASHED + "[0-9a-f]{32}", self.stream):
             return bytes.fromhex(self.stream.removeprefix(_HASHED))[:8]
         return self.at_home.tag
@@ -307,7 +307,7 @@ class Address:
 
     @cached_property
     def tag(self) -> bytes:
-        """The first 8 bytes of `digest`. They identify the route in frames and event ids."""
+        """The first 8 bytes of `digest`. They identify the route in frames and offsets."""
         return self.digest[:8]
 
     def __str__(self) -> str:

@@ -98,7 +98,7 @@ class Route(RouteBase, Generic[T]):
                 fix="omit local= or shreddable=",
                 item="local",
             )
-        self = super().__new__(cls, addr.tag, schema.kind, schema, addr.short)
+        self = super().__new__(cls, addr.tag, addr.home_tag, schema.kind, schema, addr.short)
         self.addr = addr
         self.schema = schema
         self.secrecy = secrecy

@@ -350,7 +350,7 @@ class SinkRunner(HandlerRunner):
             for name, record in states.items():
                 earlier = applied.records.get(address, {}).get(name, Supersession())
                 if record.superseded_ns < earlier.superseded_ns:
-                    pattern = event_id_pattern(name, parse_address(address).tag)
+                    pattern = event_id_pattern(name, parse_address(address).home_tag)
                     await self._connection.delete(sink, pattern, record.superseded_ns)
         applied.inputs = [self.definition.route.address]
         if (merged := applied.records | records) != applied.records:

@@ -88,7 +88,7 @@ class DeadLetterAccounts:
         event = self._dead.event_of(letter)
         for parent in () if event is None else event.parents:
             for route, accounts in self._accounts.items():
-                if route.addr.tag == parse_event_id(parent)[2]:
+                if route.addr.home_tag == parse_event_id(parent)[2]:
                     return accounts, parent
         return None
 

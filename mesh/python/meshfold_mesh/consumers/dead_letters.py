@@ -301,7 +301,7 @@ class DeadLetters:
     def add_undecodable(self, batch: Batch, reason: str, *, is_shared: bool = False) -> bool:
         """Call `add_unreadable` for the new events of a batch that cannot be decoded."""
         first = event_id(
-            batch.producer, batch.incarnation, batch.route.addr.tag, batch.first_seq + batch.seen
+            batch.producer, batch.incarnation, batch.route.addr.home_tag, batch.first_seq + batch.seen
         )
         return self.add_unreadable(first, batch.route, reason, batch.count - batch.seen, is_shared=is_shared)
 

@@ -81,6 +81,8 @@ class Batch(msgspec.Struct, frozen=True):
     home_ns: int = 0
     #: Whether earlier batches of other routes of its site are missing, because a link has delayed them.
     is_out_of_order: bool = False
+    #: The seed and the group of its `ProducerId`, joined. It is empty if the producer is a node.
+    seed: bytes = b""
 
     @property
     def first_stored_ns(self) -> int:

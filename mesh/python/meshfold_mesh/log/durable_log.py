@@ -239,7 +239,8 @@ class DurableLog:
         await self._connection.wait_for_login()
         await self._rule.declare_keys(route)
         query = _declaration_of(route, delivery, retention, token, must_match=must_match)
-        return await self._declare(structs.replace(query, appends=route.address in self.appended))
+        appends = route.address in self.appended
+        return await self._declare(structs.replace(query, appends=appends, membership=self._me.membership))
 
     async def dry_run(self, route: Route[Any], delivery: str, retention: Retention) -> None:
         """Raise the error that `declare` would raise, and change nothing."""

@@ -19,7 +19,6 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.member.consumer_names import TaskName
-from meshfold_mesh.protocol.producer_groups import consumer_group
 from meshfold_native import report_gaps
 from meshfold_security import Header
 from meshfold_security.frame import HEADER_BYTES, SCHEMA_ID, Flags
@@ -199,9 +198,12 @@ class ProducerId(NamedTuple):
         return cls(hashlib.sha256(name.encode()).digest()[:8], incarnation, group)
 
     @classmethod
-    def of_task(cls, task: TaskName, *, failover: bool) -> ProducerId:
-        """Return the producer id of a task's outputs, without an incarnation."""
-        return cls.named(task.election, group=consumer_group(task.consumer) if failover else b"")
+    def of_task(cls, task: TaskName, group: bytes = b"") -> ProducerId:
+        """Return the producer id of a task's outputs, without an incarnation.
+
+        :param group: the result of `consumer_group`, if the task has failover
+        """
+        return cls.named(task.election, group=group)
 
     def with_incarnation(self, incarnation: bytes) -> ProducerId:
         """Return the id of another run of the same producer."""

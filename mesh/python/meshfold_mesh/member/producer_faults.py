@@ -72,7 +72,10 @@ class ProducerFaults:
 
     def _of_operators(self, graph: Graph) -> Iterator[Problem]:
         if faults := producer_faults(graph, now_ns(graph) - REPORTED_NS):
-            routes = {route.addr.tag: f" on {route.text}" for route in known_routes(graph)}
+            # The tag is that of an origin, or that in an event id, which does not name the site.
+            addresses = [route.addr for route in known_routes(graph)]
+            routes = {address.home_tag: f" on {address.at_home.short}" for address in addresses}
+            routes |= {address.tag: f" on {address.short}" for address in addresses}
             consumer = "" if graph.name == self._node else f" (consumer {graph.name})"
             for producer, route_tag, kind in faults:
                 yield self._problem(producer, kind, routes.get(route_tag, "") + consumer)

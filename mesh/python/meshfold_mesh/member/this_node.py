@@ -19,6 +19,7 @@ from meshfold_security import (
     Identity,
     StartRecord,
 )
+from meshfold_security.voucher import sign_membership
 
 __all__ = ("ThisNode",)
 
@@ -48,6 +49,10 @@ class ThisNode:
         self.reporting: Final = ReportingRate()
         self.shutdown: Final = Shutdown(context.shutdown_timeout_s)
         self.keys: Final = enrolment.keys
+        #: identifies its mesh to other sites
+        self.mesh_fingerprint: Final = enrolment.trust.fingerprint
+        #: proves to them that it belongs to that mesh
+        self.membership: Final = sign_membership(self.keys, self.mesh_fingerprint)
         self.predecessors: Final = enrolment.predecessors
         #: where it keeps its enrolment, and what it needs for a restart
         self.store: Final = enrolment.store

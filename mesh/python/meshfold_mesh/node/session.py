@@ -610,6 +610,7 @@ class Session:
             self.clients.writes,
             self.clients.payloads,
             self.reporter.show_links,
+            self.inspector.causes_at_this_site,
         )
 
     async def start(self, wait_s: float | None, *, needs_keys: bool, is_command: bool) -> None:

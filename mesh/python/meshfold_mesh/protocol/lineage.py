@@ -17,6 +17,7 @@ __all__ = (
     "DURABLE_LOCATE",
     "EVENTS_MAX",
     "PAGE_CAUSES",
+    "SITES_MAX",
     "SITE_WHY",
     "WHY",
     "Cause",
@@ -34,6 +35,8 @@ DEPTH_MAX: Final = 16
 EVENTS_MAX: Final = 256
 #: The direct causes of a stored event that one query follows on each route.
 PAGE_CAUSES: Final = 64
+#: The mirrors of one route in which a query looks for an event.
+SITES_MAX: Final = 4096
 #: The nesting depth at which a response is rejected.
 NESTING_MAX: Final = 64
 
@@ -87,6 +90,8 @@ class LineageQuery(Record, frozen=True):
 
     event: str
     depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)] = DEPTH_MAX
+    #: for `site_why`: the site that has published the event, if that is known
+    site: Name = ""
 
 
 class LocateRoute(Record, frozen=True):
@@ -101,6 +106,10 @@ class LocatedRoute(Record, frozen=True):
     address: str = ""
     state: RouteState | None = None
     is_denied: bool = False
+    #: The sites with a route of the same name whose mirrors the sender may read, and one of these mirrors.
+    sites: Annotated[list[Name], msgspec.Meta(max_length=SITES_MAX)] = []
+    mirror: str = ""
+    has_denied_mirror: bool = False
 
 
 DURABLE_LOCATE: Final = Call(

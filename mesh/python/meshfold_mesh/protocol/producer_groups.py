@@ -20,7 +20,9 @@ __all__ = (
     "JoinedGroup",
     "WriterGroups",
     "consumer_group",
+    "consumer_group_name",
     "group_id",
+    "group_name",
 )
 
 #: The groups of one writer on one route, including those that it has left.
@@ -29,14 +31,27 @@ GROUPS_MAX: Final = 64
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
 
-def group_id(name: str) -> bytes:
-    """Return the 8 bytes by which frames name a group."""
-    return hashlib.sha256(b"MF1 producer group\0" + name.encode()).digest()[:8]
+def group_name(text: str) -> bytes:
+    """Return the 8 bytes that name a group within its mesh."""
+    return hashlib.sha256(b"MF1 producer group\0" + text.encode()).digest()[:8]
 
 
-def consumer_group(consumer: str) -> bytes:
-    """Return the group of the nodes that may run a consumer with failover."""
-    return group_id(f"consumer {consumer}")
+def group_id(fingerprint: str, name: bytes) -> bytes:
+    """Return the 8 bytes by which frames name a group.
+
+    They cover the fingerprint of its mesh, so the events of two sites never have the same id.
+    """
+    return hashlib.sha256(b"MF1 group id\0" + fingerprint.encode() + name).digest()[:8]
+
+
+def consumer_group_name(consumer: str) -> bytes:
+    """Return the name of the group of the nodes that may run a consumer with failover."""
+    return group_name(f"consumer {consumer}")
+
+
+def consumer_group(fingerprint: str, consumer: str) -> bytes:
+    """Return the id of that group in a mesh."""
+    return group_id(fingerprint, consumer_group_name(consumer))
 
 
 class JoinGroup(ChangeRequest, frozen=True):

@@ -158,6 +158,8 @@ class Writer(Record, frozen=True):
 
     identity: bytes
     grants: list[bytes]
+    #: see `DeclareRoute.membership`
+    membership: bytes = b""
 
 
 class DeclareRoute(ChangeRequest, frozen=True):
@@ -180,6 +182,8 @@ class DeclareRoute(ChangeRequest, frozen=True):
     must_match: bool = False
     #: whether the sender uses `Node.append`
     appends: bool = False
+    #: the sender's result of `sign_membership`, without which other sites reject its frames
+    membership: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
 
 
 class Quota(Record, frozen=True):

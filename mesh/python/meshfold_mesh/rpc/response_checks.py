@@ -103,7 +103,10 @@ class _Checks:
         )
 
     def _may_show(self, row: FoundEvent) -> bool:
-        return self._has(row.route, _ANY) and _address(row.route).tag == parse_event_id(row.event)[2]
+        if not self._has(row.route, _ANY):
+            return False
+        address = _address(row.route)
+        return parse_event_id(row.event)[2] in (address.tag, address.home_tag)
 
     def _may_describe(self, row: RouteRow) -> bool:
         return self._has(row.address, _NEEDED[row.direction]) and _address(row.address).short == row.route

@@ -16,6 +16,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
+from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -91,6 +92,8 @@ class LinkParts:
     payloads: PayloadClient
     #: adds the links to the node's reports; its argument returns the links that a requester may see
     show_links: Callable[[Callable[[Identity], list[LinkSummary]]], None]
+    #: returns what this site knows about an event and its causes, up to a depth
+    causes: Callable[[str, int], Awaitable[Cause]]
 
     def exporter(
         self,

@@ -19,7 +19,7 @@ from msgspec import structs
 from meshfold_core.concurrency.tasks import Subtasks, all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
-from meshfold_core.model.ids import event_id, parse_event_id
+from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import require_action
 from meshfold_mesh.protocol.lineage import (
@@ -52,9 +52,10 @@ NODE_S: Final = 3.0
 ANSWER_BYTES_MAX: Final = 256 * 1024
 
 
-def _with_tag(event: str, tag: bytes) -> str:
-    producer, incarnation, _, seq = parse_event_id(event)
-    return event_id(producer, incarnation, tag, seq)
+def _without_contents(tree: Cause) -> Cause:
+    """A site gets keys and values only in frames. The store also has those from before it was linked."""
+    causes = [_without_contents(cause) for cause in tree.causes if cause.direct]
+    return structs.replace(tree, device=None, key=None, value=None, missing=None, causes=causes)
 
 
 def _unless_too_large(document: bytes) -> bytes:
@@ -76,6 +77,7 @@ class SiteQueries:
         self._me = parts.me
         self._book = parts.trust.book
         self._node = node
+        self._own_causes = parts.causes
         self._links = links
         #: by site and subject: the number of forwarded queries that are pending
         self._open: Counter[tuple[str, str]] = Counter()
@@ -125,9 +127,9 @@ class SiteQueries:
         return mirror.text, node.removesuffix(origin) + origin
 
     def _renamed_causes(self, link: SiteLink, tree: Cause) -> Cause:
-        if tree.route and (address := Address.parse(tree.route)).site == link.our_name:
+        if tree.route and Address.parse(tree.route).site == link.our_name:
             # The lineage has led back to this site, whose own records are authoritative.
-            return unknown_event(_with_tag(tree.event, address.home_tag))
+            return unknown_event(tree.event)
         route, node = self._renamed(link, tree.route, tree.node) if tree.route else ("", "")
         if not route:
             return unknown_event(tree.event)
@@ -145,7 +147,13 @@ class SiteQueries:
     async def _causes(self, asked: LineageQuery, *, is_passed_on: bool) -> Cause:
         tag = parse_event_id(asked.event)[2]
         links = self._sites_for(asked.event, asked.depth, is_passed_on=is_passed_on)
-        senders = [link for link in links if link.home_of(tag) is not None]
+        if asked.site:
+            links = [link for link in links if asked.site in (link.name, *link.table.origins)]
+        senders = [
+            link
+            for link in links
+            if any(importer.mirror.addr.home_tag == tag for importer in link.importers.values())
+        ]
         async with Subtasks() as subtasks:
             tasks = [subtasks.start(self._causes_at(link, asked)) for link in senders or links]
             for answer in asyncio.as_completed(tasks):
@@ -154,10 +162,8 @@ class SiteQueries:
         return unknown_event(asked.event)
 
     async def _causes_at(self, link: SiteLink, asked: LineageQuery) -> Cause:
-        home = link.home_of(parse_event_id(asked.event)[2])
-        event = asked.event if home is None else _with_tag(asked.event, home.tag)
         with self._passing_on(link, asked.event):
-            if raw := await link.exchange.ask(_WHY, LineageQuery(event, asked.depth), SITE_S):
+            if raw := await link.exchange.ask(_WHY, asked, SITE_S):
                 tree = WHY.decode_response(raw, link.name)
                 check_depth(tree, link.name)
                 return structs.replace(self._renamed_causes(link, tree), event=asked.event)
@@ -204,9 +210,12 @@ class SiteQueries:
     async def _answer_why(self, link: SiteLink, asked: LineageQuery, left_s: float) -> bytes:
         if asked.depth <= 0:
             return b""
-        deeper = LineageQuery(asked.event, asked.depth - 1)
-        tree = await self._node.admin.query(WHY, deeper)
+        deeper = structs.replace(asked, depth=asked.depth - 1)
+        tree = _without_contents(await self._own_causes(deeper.event, deeper.depth))
         if not tree.known:
+            if tree.node in ("", parse_event_id(asked.event)[0].hex()):
+                # The route in its id only has the same name as one of this site.
+                tree = unknown_event(asked.event)
             with self._passing_on(link, asked.event):
                 forwarded = await self._causes(deeper, is_passed_on=True)
                 tree = forwarded if forwarded.route else tree

@@ -13,7 +13,6 @@ from itertools import islice
 from typing import Final
 
 from meshfold_core.kernel.tracing import SpanRecord, Tracing
-from meshfold_mesh.telemetry.records import with_parent_at_home
 
 __all__ = ("SpanBuffer",)
 
@@ -51,7 +50,6 @@ class SpanBuffer:
                 taken = tracing.take(max(0, room - len(records)))
                 records += [record._replace(consumer=consumer) for record in taken]
             records += (self._added.popleft() for _ in range(min(len(self._added), room)))
-            records = list(map(with_parent_at_home, records))
             self._kept.extend(records)
             self._waiting.extend(records)
             return bool(self._waiting)

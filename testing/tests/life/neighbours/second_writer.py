@@ -12,7 +12,7 @@ from collections import Counter
 from typing import Any, Final
 
 import meshfold as mf
-from mesh.tests.support.forgery import store_as
+from mesh.tests.support.forgery import role_group, store_as, task_id
 from mesh.tests.support.node_parts import parts_of
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_mesh.log import ProducerId
@@ -21,7 +21,6 @@ from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.node.appender import _id_of
 from meshfold_mesh.node.tokens.principal import TokenPrincipal
 from meshfold_mesh.protocol.declarations import DECLARE_LIVE, DeclareLive
-from meshfold_mesh.protocol.producer_groups import group_id
 from meshfold_mesh.protocol.tokens import TokenRole
 from testing.tests.life.model.history import Breach, Expectation
 from testing.tests.life.model.isolation import is_waiting
@@ -110,12 +109,12 @@ class SecondWriter(Neighbour):
 
     async def _forge(self, node: mf.Node, stored: Counter[ProducerId]) -> None:
         """Store the next numbers of a producer of the clerk, before the clerk does."""
-        task = ProducerId.of_task(TaskName(PIPELINE, "main"), failover=self._has_failover)
+        task = task_id(node, TaskName(PIPELINE, "main"), failover=self._has_failover)
         producer_id = self.dice.choice(
             (
                 task.with_incarnation(self._incarnation),
                 _id_of("p", b""),
-                _id_of(f"{TOKEN.name}/p", group_id(f"roles {CLERK}")),
+                _id_of(f"{TOKEN.name}/p", role_group(node, CLERK)),
             )
         )
         first_seq = stored[producer_id] + 1

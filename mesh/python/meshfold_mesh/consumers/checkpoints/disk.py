@@ -69,7 +69,7 @@ class DiskCheckpoints(Checkpoints):
         self.outputs = outputs
         self._key = f"checkpoint of {task.text}"
         self._cipher = AtRestCipher(me.keys, self._key.encode())
-        self.producer_id = ProducerId.of_task(task, failover=False)
+        self.producer_id = ProducerId.of_task(task)
         self.producer = self.producer_id.producer(me.identity.tag)
         # The folder may be a restored backup, whose next numbers readers have already seen.
         self.needs_new_incarnation = True

@@ -20,6 +20,7 @@ from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
 from meshfold_mesh.log import ProducerId
 from meshfold_mesh.log.entry import EntryHeader
+from meshfold_mesh.protocol.producer_groups import consumer_group
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("BrokerCheckpoints",)
@@ -56,7 +57,8 @@ class BrokerCheckpoints(Checkpoints):
         self._trimmer = ChangelogTrimmer(self._log, task.name.changelog, changelog)
         self.lease = lease
         self.changelog = changelog
-        self.producer_id = ProducerId.of_task(task.name, failover=True)
+        group = consumer_group(host.me.mesh_fingerprint, task.name.consumer)
+        self.producer_id = ProducerId.of_task(task.name, group)
         self.producer = self.producer_id.producer(host.me.identity.tag)
         #: the outputs on which this run has joined the consumer's producer group
         self._joined: set[str] = set()

@@ -42,8 +42,10 @@ from meshfold_mesh.delivery.keyed_queue import WaitingEvent
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.consumer_names import TaskName
+from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.protocol.site_names import is_mirror
 
 __all__ = ("HandlerDefinition", "HandlerRunner", "Ticket", "handler_tasks")
 
@@ -541,10 +543,13 @@ class HandlerRunner(TaskRunner):
     def _skip_event(self, command: ConsumerCommand) -> CommandResult:
         head = self._state.head
         producer, incarnation, route_tag, seq = parse_event_id(command.event)
+        offset = self.offset()
+        mirrors = (parse_address(address) for address in offset.first_keys if is_mirror(address))
+        tags = (route_tag, *(mirror.tag for mirror in mirrors if mirror.home_tag == route_tag))
         letters = [letter for letter in self.dead.redriven() if letter.id == command.event]
         if letters:
             self._renew_letter(letters[0], "an operator has skipped it", 0)
-        elif self.offset().has(route_tag + producer + incarnation, seq, seq):
+        elif any(offset.has(tag + producer + incarnation, seq, seq) for tag in tags):
             return CommandResult(command.id, refusal=f"it has already processed the event {command.event}")
         else:
             head.skipped = [*head.skipped, command.event][-SKIPPED_MAX:]

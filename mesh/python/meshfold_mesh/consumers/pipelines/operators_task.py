@@ -270,12 +270,14 @@ def pipeline_spec(
 ) -> TaskSpec:
     """Return a task of a pipeline: its only one, or a partition."""
     others = [name for name in task_names(options.partitions) if name != task] if options.partitions else []
-    siblings = [
-        ProducerId.of_task(TaskName(options.name, name), failover=True).producer(b"") for name in others
-    ]
+
+    def make(context: TaskContext) -> OperatorsTask:
+        siblings = (ProducerId.of_task(TaskName(options.name, name), context.group) for name in others)
+        return OperatorsTask(context, wiring, [sibling.producer(b"") for sibling in siblings])
+
     return TaskSpec(
         TaskName(options.name, task),
-        lambda context: OperatorsTask(context, wiring, siblings),
+        make,
         wiring.inputs,
         wiring.outputs,
         wiring.routes,

@@ -234,6 +234,8 @@ class TaskContext:
     epoch_seed: bytes = b""
     #: Tells the stages that an event has become a dead letter.
     push_gap: Callable[[Event[Any]], object] = bool
+    #: the producer group of its outputs; empty without failover
+    group: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

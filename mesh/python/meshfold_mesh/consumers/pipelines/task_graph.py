@@ -158,6 +158,7 @@ class TaskGraph:
                 rewind is not None,
                 head.epoch_seed,
                 self.push_gap,
+                producer_id.group,
             )
         )
         self._prepare_replay()

@@ -61,6 +61,10 @@ class EventLookup:
             for seq, event_id in ids.items()
         }
 
+    def has_run_of(self, event_id: str) -> bool:
+        """Return whether `run` has seen an event of the same producer and incarnation."""
+        return b"".join(parse_event_id(event_id)[:2]) in self._first_seq
+
     async def _run(self, take: Callable[[StoredEvent], object]) -> None:
         scanner = self._scanner
         if (index := await scanner.index()) is None:
@@ -92,7 +96,8 @@ class EventLookup:
 
     def _add(self, batch: Batch, take: Callable[[StoredEvent], object], *, is_copy: bool = False) -> None:
         run = batch.producer + batch.incarnation
-        self._record_stored(run, batch.first_seq)
+        if not (is_copy and batch.route.addr.site):
+            self._record_stored(run, batch.first_seq)
         wanted = self._wanted.get(run, {})
         indices = sorted(seq - batch.first_seq for seq in wanted if batch.first_seq <= seq <= batch.last_seq)
         with self._scanner.rejecting_malformed(batch):
@@ -100,7 +105,9 @@ class EventLookup:
                 (True, False), self._scanner.decode(batch, indices, superseded=True), strict=True
             ):
                 for event in events:
-                    if wanted.pop(event.seq, None):
+                    # A snapshot of another site can have the event under another id.
+                    if wanted.get(event.seq) == event.id:
+                        del wanted[event.seq]
                         take(StoredEvent(event, batch.sender, has_value, is_copy))
 
     def _record_stored(self, run: bytes, seq: int) -> None:

@@ -439,12 +439,12 @@ class BrokerBatches:
                 return None
             self._sites.check_token(whole, crossing)
             if group := group_in(whole.meta):
-                whole = checked_batch(whole, crossing.voucher.groups.get(group))
+                whole = checked_batch(whole, self._sites.groups(crossing).get(group))
             description = crossing.voucher.description
             batch = self.deduplicator.add(frame.entry, route, whole, description, home=crossing.home)
             if batch is not None and self.progress:
                 batch = self._sites.with_offline_max(batch)
-            return self._explained(batch and self._sites.moved(batch, crossing))
+            return self._explained(batch and self._sites.for_mirror(batch, crossing))
         except FrameRejected as error:
             self.reject(error.reason, route.text)
             return None

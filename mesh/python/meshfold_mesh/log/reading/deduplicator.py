@@ -218,6 +218,7 @@ class Deduplicator:
             description=description or inline,
             stored_ns=entry.time_ns,
             offsets=envelope.offsets,
+            seed=producer_id.seed + producer_id.group if producer_id else b"",
             is_refilled=entry.is_refilled or (home is not None and home.is_refilled),
             home_ns=0 if home is None else min(home.position.time_ns, entry.time_ns),
         )

@@ -32,7 +32,7 @@ _PAYLOADS: Final = Codec("log.snapshot_payloads", list[bytes])
 
 #: Bytes of values in one part of a snapshot, each counted with `ROW_BYTES` more.
 PART_BYTES: Final = 384 * 1024
-ROW_BYTES: Final = 66
+ROW_BYTES: Final = 68
 
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
@@ -46,6 +46,8 @@ class _Row(msgspec.Struct, array_like=True):
     meta: bytes
     hlc: Annotated[int, msgspec.Meta(ge=0)] = 0
     token: Annotated[int, msgspec.Meta(ge=0)] = 0
+    #: see `Batch.seed`. It proves to other sites that the producer belongs to this one
+    seed: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
 
 
 class SnapshotPart(msgspec.Struct, array_like=True):
@@ -270,14 +272,24 @@ class LatestTable:
         name = os.urandom(8)
         described: dict[bytes, bytes] = {}
         for key, (frame, (_, seq, meta, payload, _, _)) in self._keys.items():
-            more = ROW_BYTES + len(key or "") + len(meta) + len(payload)
+            more = ROW_BYTES + len(key or "") + len(meta) + len(payload) + len(frame.batch.seed)
             if size and size + more > PART_BYTES:
                 groups.append([])
                 size = 0
             head = frame.batch
             if head.description:
                 described[head.schema_id] = head.description
-            row = _Row(key, head.producer, head.incarnation, seq, head.schema_id, meta, head.hlc, frame.token)
+            row = _Row(
+                key,
+                head.producer,
+                head.incarnation,
+                seq,
+                head.schema_id,
+                meta,
+                head.hlc,
+                frame.token,
+                head.seed,
+            )
             groups[-1].append((row, payload))
             size += more
 
@@ -313,6 +325,7 @@ def _head(batch: Batch) -> Batch:
         hlc=capped_hlc(batch.hlc, batch.stored_ns),
         description=batch.description,
         stored_ns=batch.stored_ns,
+        seed=batch.seed,
     )
 
 
@@ -326,6 +339,7 @@ def _value_of(batch: Batch, part: SnapshotPart, row: _Row, payload: bytes | None
         producer=row.producer,
         incarnation=row.incarnation,
         schema_id=row.schema_id,
+        seed=row.seed,
         token=0,
         late=False,
         hlc=capped_hlc(row.hlc, batch.stored_ns),

@@ -1,32 +1,33 @@
 """Decrypts the original frames in the mirror of another site's route.
 
-The reader verifies each signature itself. A mirrored event belongs to the route with the site's name, so its
-id has that route's tag. Everything else is unchanged.
+The reader verifies each signature itself. An event keeps its id, and no site can use the ids of another: a
+node has signed which mesh it belongs to, and all other producers are derived from a node or from the mesh.
 """
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Container
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from meshfold_core.errors import DecodeError, FrameRejected
-from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.vouchers import Vouchers
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, is_for_reader, is_retirement
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, ProducerId, is_for_reader, is_retirement
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame
 from meshfold_mesh.log.reading.home_position import Completeness
 from meshfold_mesh.log.reading.latest_table import SNAPSHOT_PART, SnapshotPart
 from meshfold_mesh.log.reading.mirrored import unwrap
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.protocol.producer_groups import group_id
 from meshfold_mesh.protocol.retirements import VOTERS_GROUP
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.vouchers import OpenVoucher
-from meshfold_native import Report, move_batch
+from meshfold_native import Report, mark_unproven
 from meshfold_security import Header, Opened
 
 __all__ = ("SiteFrames",)
@@ -109,32 +110,32 @@ class SiteFrames:
             raise FrameRejected("fence", "no election has issued that token")
 
     @staticmethod
-    def moved(batch: Batch, crossing: Crossing) -> Batch:
-        """Return a batch as its route has it here.
+    def groups(crossing: Crossing) -> dict[bytes, bool]:
+        """Return the ids of the signer's producer groups, each with whether it still belonged to that."""
+        voucher = crossing.voucher
+        return {group_id(voucher.fingerprint, name): is_member for name, is_member in voucher.groups.items()}
+
+    def for_mirror(self, batch: Batch, crossing: Crossing) -> Batch:
+        """Return a batch with the reason for its losses, and a snapshot as the readers of a mirror need it.
 
         :raises FrameRejected: if it is a malformed snapshot
         """
-        if batch.is_progress:
-            return batch
-        home_tag = crossing.voucher.address.tag
         if batch.schema_id == SNAPSHOT_SCHEMA:
-            meta = _moved_snapshot(batch, home_tag)
-        else:
-            meta = _moved_events(batch.meta, (home_tag, batch.producer, batch.incarnation), batch.route)
-        reason = "site_expired" if crossing.after_gap else batch.loss_reason
-        return msgspec.structs.replace(batch, meta=meta, loss_reason=reason)
+            batch = msgspec.structs.replace(batch, meta=_checked_snapshot(batch, self.groups(crossing)))
+        if crossing.after_gap and not batch.is_progress:
+            batch = msgspec.structs.replace(batch, loss_reason="site_expired")
+        return batch
 
 
-def _moved_events(meta: bytes, source: tuple[bytes, bytes, bytes], route: Route[Any]) -> bytes:
-    # The reader rejects and counts a malformed batch, as it does one of this site.
-    with contextlib.suppress(DecodeError):
-        return move_batch(meta, source, route.tag)
-    return meta
-
-
-def _moved_snapshot(batch: Batch, home_tag: bytes) -> bytes:
+def _checked_snapshot(batch: Batch, groups: Container[bytes]) -> bytes:
     part, _ = SnapshotPart.of(batch)
+    # Offsets are kept for each mirror.
     part.offset.sources = {batch.route.tag + source[8:]: seen for source, seen in part.offset.sources.items()}
     for row in part.rows:
-        row.meta = _moved_events(row.meta, (home_tag, row.producer, row.incarnation), batch.route)
+        group = row.seed[8:]
+        derived = ProducerId(row.seed[:8], row.incarnation, group).producer(batch.sender)
+        if row.producer not in (batch.sender, derived) or (group and group not in groups):
+            # The signer can state any producer. The reader rejects and counts a malformed row.
+            with contextlib.suppress(DecodeError):
+                row.meta = mark_unproven(row.meta)
     return SNAPSHOT_PART.encode(part)

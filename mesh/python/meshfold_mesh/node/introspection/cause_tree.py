@@ -40,7 +40,7 @@ class CauseTree:
         self,
         stored: StoredCauses,
         query_nodes: Callable[[str, int], Awaitable[Cause]],
-        add_value: Callable[[Cause], Awaitable[Cause]],
+        add_value: Callable[[Cause], Awaitable[Cause]] | None = None,
     ) -> None:
         self._stored = stored
         self._query_nodes = query_nodes
@@ -48,10 +48,14 @@ class CauseTree:
         self._lookups_left = LOOKUPS_MAX
         self._values_left = VALUES_MAX
 
-    async def build(self, event: str, offset: int) -> Cause:
+    async def build(self, event: str, offset: int = 0, depth: int = DEPTH_MAX) -> Cause:
         """Return an event with its causes. See `NodeDiagnostics.why`."""
         parse_event_id(event)
-        return (await self._resolve([event], DEPTH_MAX, offset))[0]
+        return (await self._resolve([event], depth, offset))[0]
+
+    async def with_stored_causes(self, reported: Cause, depth: int) -> Cause:
+        """Return what another site has reported, with those of its causes that this site's store has."""
+        return structs.replace(reported, causes=await self._resolve(reported.causes, depth - 1))
 
     async def _resolve(self, level: Sequence[_Pending], depth: int, offset: int = 0) -> list[Cause]:
         if not level:
@@ -77,14 +81,13 @@ class CauseTree:
         self, pending: _Pending, stored: StoredCause | None, depth: int, queries: Counter[bytes]
     ) -> StoredCause:
         """Return the stored event, or else what the running nodes know about it."""
-        if stored is not None and (stored.cause.known or stored.cause.missing in ("denied", "local")):
+        reason = stored.cause.missing if stored is not None and stored.is_final else None
+        if stored is not None and (stored.cause.known or reason in ("denied", "local")):
             return stored
         if isinstance(pending, str):
             tag = parse_event_id(pending)[2]
             queries[tag] += 1
-            if queries[tag] > ASKS_MAX or (
-                stored is not None and stored.cause.missing in ("expired", "no_key")
-            ):
+            if queries[tag] > ASKS_MAX or reason in ("expired", "no_key"):
                 return stored or StoredCause(structs.replace(unknown_event(pending), truncated=True))
             pending = await self._query_nodes(pending, depth)
         cause = structs.replace(pending, device=None, key=None, value=None, stored=False, missing=None)
@@ -92,11 +95,11 @@ class CauseTree:
             absent = stored.cause
             cause = structs.replace(
                 cause,
-                route=cause.route or absent.route,
+                route=absent.route if stored.is_located else cause.route or absent.route,
                 missing=absent.missing,
                 silent=cause.silent + absent.silent,
             )
-        elif cause.known and self._values_left:
+        elif cause.known and self._add_value is not None and self._values_left:
             self._values_left -= 1
             cause = await self._add_value(cause)
         return StoredCause(cause)

@@ -347,7 +347,15 @@ class Inspector:
         if type(offset) is not int or offset < 0:
             raise WiringError(f"offset cannot be {offset!r}", fix="use an int from 0", item="offset")
         tree = CauseTree(StoredCauses(self._store, self._discovery), self._query_nodes, self._with_value)
-        return await self._lineage.complete(await tree.build(event, offset))
+        return await self._lineage.complete(await tree.build(event, offset), tree.with_stored_causes)
+
+    async def causes_at_this_site(self, event: str, depth: int) -> Cause:
+        """Return what the store and the producers know about an event, without querying other sites."""
+        from meshfold_mesh.node.introspection.cause_tree import CauseTree
+        from meshfold_mesh.node.introspection.stored_causes import StoredCauses
+
+        tree = CauseTree(StoredCauses(self._store, self._discovery), self._lineage.causes)
+        return await tree.build(event, depth=depth)
 
     async def _query_nodes(self, event: str, depth: int) -> Cause:
         """Return what running nodes know about an event. For the root of a query, any node may know it."""
@@ -367,7 +375,8 @@ class Inspector:
         """Add the key and the value of an event, if its producer retains it and this node may read it."""
         with contextlib.suppress(MeshfoldError, TimeoutError):
             address = Address.parse(cause.route or "")
-            if self._trust.book.probe(self._me.identity.tag, Action.PAYLOAD_OPEN, address).allowed:
+            may_open = self._trust.book.probe(self._me.identity.tag, Action.PAYLOAD_OPEN, address).allowed
+            if may_open and address.site is None:
                 async with asyncio.timeout(VALUE_S):
                     event = (
                         await self.ask(cause.node, LATEST, LatestQuery(address.text, event=cause.event))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
@@ -44,6 +44,16 @@ ASK_S: Final = 2.0
 LEVEL_S: Final = 0.2
 #: Seconds for all queries about one event to other sites.
 SITES_S: Final = 10.0
+
+
+class _Leaf(NamedTuple):
+    """An event that is not known here."""
+
+    cause: Cause
+    #: the remaining depth below it
+    depth: int
+    #: its effect, if that is in a mirror
+    effect: Cause | None
 
 
 class LineageResolver:
@@ -113,9 +123,10 @@ class LineageResolver:
         event: str,
         depth: int,
         producers: Mapping[bytes, str | None],
+        site: str = "",
     ) -> Cause | None:
         timeout_s = SITES_S if call is SITE_WHY else ASK_S + LEVEL_S * min(depth, DEPTH_MAX)
-        answer = await self._requester.ask(node, call, LineageQuery(event, depth), timeout_s)
+        answer = await self._requester.ask(node, call, LineageQuery(event, depth, site), timeout_s)
         answer = attribute(answer, event, node.name, producers, partial(self._may_publish, node))
         # A producer that no longer retains the event still knows its route.
         return answer if answer.known or answer.route else None
@@ -123,20 +134,23 @@ class LineageResolver:
     def _may_publish(self, node: Identity, address: Address) -> bool:
         return self._book.probe(node.tag, Action.OWN, address).allowed
 
-    async def complete(self, tree: Cause) -> Cause:
+    async def complete(self, tree: Cause, add_stored: Callable[[Cause, int], Awaitable[Cause]]) -> Cause:
         """Return the tree, completed with what other sites know about its unknown events.
 
         Only the node that started a query waits for other sites. Events whose producer is silent are marked.
+
+        :param add_stored: adds what the store has to a response, given its depth
         """
         waiting = deque(_unknown_in(tree, DEPTH_MAX))
         if not waiting:
             return tree
         # Keyed by the leaf's object identity, because a response may name the same event again.
         grafts: dict[int, Cause] = {}
+        reported: dict[str, dict[str, Cause]] = {}
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(SITES_S):
                 everyone = await self._discovery.everyone()
-                for leaf, _ in waiting:
+                for leaf, *_ in waiting:
                     if leaf.node in (*everyone.silent, *everyone.offline) and not leaf.silent:
                         reason = "it is offline" if leaf.node in everyone.offline else "it fell silent"
                         grafts[id(leaf)] = structs.replace(leaf, silent=[f"{leaf.node}: {reason}"])
@@ -148,23 +162,41 @@ class LineageResolver:
                 for _ in range(EVENTS_MAX):
                     if not (waiting and links):
                         break
-                    leaf, left = waiting.popleft()
-                    answer = await self._ask_again(links, leaf.event, left)
+                    leaf, left, _ = unknown = waiting.popleft()
+                    answer = await self._ask_again(links, unknown, reported)
                     if answer is not None:
+                        # The response remains if the store takes too long.
                         grafts[id(leaf)] = _merged(grafts.get(id(leaf), leaf), answer)
+                        if answer.known:
+                            answer = await add_stored(answer, left)
+                            grafts[id(leaf)] = _merged(leaf, answer)
                         waiting.extend(_unknown_in(answer, left) if answer.known else ())
         return _grafted(tree, grafts)
 
-    async def _ask_again(self, links: list[Identity], event: str, depth: int) -> Cause | None:
-        """Continue with an event whose producer may be in this mesh again."""
+    async def _ask_again(
+        self, links: list[Identity], leaf: _Leaf, reported: dict[str, dict[str, Cause]]
+    ) -> Cause | None:
+        """Continue with an event whose producer may be in this mesh again.
+
+        :param reported: the direct causes of mirrored events, as their sites have reported them
+        """
+        event = leaf.cause.event
         producer = parse_event_id(event)[0]
         if producer == self._me.identity.tag or self._directory.lookup(producer):
-            return await self.causes(event, depth)
-        return await self._ask_sites(links, event, depth)
+            return await self.causes(event, leaf.depth) if leaf.cause.missing != "expired" else None
+        if (effect := leaf.effect) is not None:
+            # One query covers all causes of a window.
+            if effect.event not in reported:
+                site = Address.parse(effect.route or "").site or ""
+                tree = await self._ask_sites(links, effect.event, leaf.depth + 1, site)
+                reported[effect.event] = {cause.event: cause for cause in (tree.causes if tree else ())}
+            if (cause := reported[effect.event].get(event)) is not None and cause.known:
+                return cause
+        return await self._ask_sites(links, event, leaf.depth)
 
-    async def _ask_sites(self, links: list[Identity], event: str, depth: int) -> Cause | None:
+    async def _ask_sites(self, links: list[Identity], event: str, depth: int, site: str = "") -> Cause | None:
         async with Subtasks() as subtasks:
-            tasks = [subtasks.start(self._ask(link, SITE_WHY, event, depth, {})) for link in links]
+            tasks = [subtasks.start(self._ask(link, SITE_WHY, event, depth, {}, site)) for link in links]
             for answer in asyncio.as_completed(tasks):
                 with contextlib.suppress(MeshfoldError):
                     if (tree := await answer) is not None:
@@ -175,24 +207,19 @@ class LineageResolver:
 def _merged(leaf: Cause, answer: Cause) -> Cause:
     """Combine what this mesh and another site know about an event."""
     if answer.known:
-        return structs.replace(
-            answer, silent=[], device=leaf.device, key=leaf.key, value=leaf.value, stored=leaf.stored
-        )
-    if leaf.stored:
-        if answer.node in ("", leaf.node):
-            return leaf
-        return structs.replace(leaf, node=answer.node, reported_by=answer.reported_by)
-    return structs.replace(answer, silent=answer.silent or leaf.silent)
+        return structs.replace(answer, silent=[], device=None, key=None, value=None)
+    return structs.replace(answer, silent=answer.silent or leaf.silent, missing=leaf.missing)
 
 
-def _unknown_in(tree: Cause, depth: int) -> list[tuple[Cause, int]]:
-    """Return the events that are unknown or come from a mirror, each with the remaining depth below it."""
+def _unknown_in(tree: Cause, depth: int, effect: Cause | None = None) -> list[_Leaf]:
+    """Return the events that other sites may know."""
     if depth <= 0:
         return []
-    if tree.stored and "@" in (tree.route or ""):
-        return [(tree, depth)]
-    below = [leaf for cause in tree.causes for leaf in _unknown_in(cause, depth - 1)]
-    return below if tree.known or tree.missing not in (None, "not_stored") else [(tree, depth)]
+    if not tree.known:
+        # What has expired here may still be stored at its own site.
+        return [_Leaf(tree, depth, effect)] if tree.missing in (None, "not_stored", "expired") else []
+    mirrored = tree if tree.stored and "@" in (tree.route or "") else None
+    return [leaf for cause in tree.causes for leaf in _unknown_in(cause, depth - 1, mirrored)]
 
 
 def _grafted(tree: Cause, grafts: dict[int, Cause]) -> Cause:

@@ -40,6 +40,10 @@ class StoredCause(NamedTuple):
     parents: tuple[ParentRange, ...] = ()
     #: the event that started its chain
     causality: str = ""
+    #: whether its route has other events of its run. Otherwise it may be from a route of the same name
+    is_located: bool = False
+    #: False if its route has mirrors, so that nodes may know it whatever the reason why it is missing
+    is_final: bool = True
 
 
 class StoredCauses:
@@ -54,6 +58,10 @@ class StoredCauses:
         #: by producer and tag: the node and the name of a local route of another node
         self._remote: dict[tuple[bytes, bytes], tuple[str, str] | None] = {}
         self._routes: dict[bytes, LocatedRoute] = {}
+        #: the site of each producer that was seen in a mirror
+        self._sites: dict[bytes, str] = {}
+        #: the sites whose mirrors are searched first
+        self._likely_sites: set[str] = set()
         #: node and task, by producer and writer
         self._names: dict[tuple[bytes, bytes], tuple[str, str | None]] = {}
         #: The first error. The store is not queried again after it.
@@ -136,36 +144,77 @@ class StoredCauses:
             async with asyncio.timeout(VOTER_S):
                 self._routes[tag] = await self._store.locate(tag)
         located = self._routes[tag]
-        if located.state is None:
-            return _unknown(ids, missing="denied") if located.is_denied else {}
-        return await self._read(located.state.route_at(Address.parse(located.address)), ids)
+        results = _unknown(ids, missing="denied") if located.is_denied else {}
+        if located.state is not None and (own := [key for key in ids if self._site_of(key) is None]):
+            try:
+                results = await self._read(located.state.route_at(Address.parse(located.address)), own)
+            except GrantDenied:
+                results = _unknown(ids, missing="denied")
+        if not (located.sites or located.has_denied_mirror):
+            return results
+        rest = [key for key in ids if not (key in results and results[key].is_located)]
+        mirrored = await self._find_in_mirrors(located, rest)
+        absent = _unknown(rest, missing="not_stored" if located.sites else "denied")
+        for event_id in rest:
+            result = mirrored.get(event_id, absent[event_id])
+            local = results.get(event_id)
+            if local is not None and local.cause.missing != "denied" and not result.is_located:
+                result = local
+            results[event_id] = result._replace(is_final=False)
+        return results
+
+    def _site_of(self, event_id: str) -> str | None:
+        return self._sites.get(parse_event_id(event_id)[0])
+
+    async def _find_in_mirrors(self, located: LocatedRoute, ids: list[str]) -> dict[str, StoredCause]:
+        """An id does not name its site, so the mirrors are searched until one has events of its run."""
+        results: dict[str, StoredCause] = {}
+        for site in sorted(located.sites, key=lambda site: site not in self._likely_sites):
+            if not (wanted := [key for key in ids if self._site_of(key) in (None, site)]):
+                continue
+            mirror = Address.parse(located.mirror).at_site(site)
+            async with asyncio.timeout(VOTER_S):
+                state = (await self._store.locate(mirror.tag)).state
+            if state is None:
+                continue
+            for event_id, result in (await self._read(state.route_at(mirror), wanted)).items():
+                if result.is_located or len(located.sites) == 1:
+                    results[event_id] = result
+                if result.cause.known:
+                    self._sites[parse_event_id(event_id)[0]] = site
+            ids = [key for key in ids if not (key in results and results[key].is_located)]
+        return results
 
     async def _read(self, route: Route[Any], ids: list[str]) -> dict[str, StoredCause]:
         from meshfold_mesh.log.history.lookup import EventLookup
 
         unnamed: list[tuple[StoredCause, bytes, bytes, bool]] = []
-        missing = await EventLookup(self._store.routes.scanner(route, BATCH_S), ids).run(
+        lookup = EventLookup(self._store.routes.scanner(route, BATCH_S), ids)
+        missing = await lookup.run(
             lambda stored: unnamed.append(
                 (_cause_of(stored), stored.event.producer, stored.writer, stored.is_copy)
             )
         )
         results: dict[str, StoredCause] = {}
         for event_id, reason in missing.items():
-            results |= _unknown([event_id], route=route.text, missing=reason)
+            result = _unknown([event_id], route=route.text, missing=reason)[event_id]
+            results[event_id] = result._replace(is_located=lookup.has_run_of(event_id))
         for result, producer, writer, is_copy in unnamed:
             if (producer, writer) not in self._names:
                 self._names[producer, writer] = await self._name(route, producer, writer)
             node, task = self._names[producer, writer]
-            if is_copy and route.addr.site is None:
+            if is_copy and (route.addr.site is None or parse_event_id(result.cause.event)[2] == route.tag):
                 cause = structs.replace(result.cause, node=producer.hex(), reported_by=node)
             else:
                 cause = structs.replace(result.cause, node=node, task=task)
             results[cause.event] = result._replace(cause=cause)
+            # With `at_site("*")`, the device of a result begins with the site of its causes.
+            self._likely_sites.add(route.addr.site or (cause.device or "").partition("/")[0])
         return results
 
     async def _name(self, route: Route[Any], producer: bytes, writer: bytes) -> tuple[str, str | None]:
         if route.addr.site is not None:
-            return producer.hex(), None
+            return self._store.routes.log.name_of(writer), None
         task = None
         if producer != writer and not self._failure:
             with contextlib.suppress(MeshfoldError, TimeoutError):
@@ -205,7 +254,4 @@ def _cause_of(stored: StoredEvent) -> StoredCause:
         value=preview_event(event if stored.has_value else None, preview_json) or None,
         stored=True,
     )
-    if event.site is not None:
-        # The route tags of its parents refer to the routes of that site.
-        return StoredCause(cause)
-    return StoredCause(cause, tuple(event.parent_ranges), event.causality)
+    return StoredCause(cause, tuple(event.parent_ranges), event.causality, is_located=True)

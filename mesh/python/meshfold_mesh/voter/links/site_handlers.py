@@ -22,6 +22,7 @@ from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.limits import SITE_VOTER_CHANGES
 from meshfold_mesh.protocol.links import LinkedSite, ReportRevocations, SignedRevocations, SiteQuery
+from meshfold_mesh.protocol.producer_groups import group_id
 from meshfold_mesh.protocol.retirements import VOTERS_GROUP
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold_mesh.protocol.subjects import GROUP
@@ -124,7 +125,9 @@ class SiteHandlers:
         if route is None or writer is None:
             raise FrameRejected("role", "that node never owned the route")
         record = self._catalog.groups(address.text, query.producer)
-        joined = {membership.group for membership in (record.memberships if record else ())}
+        fingerprint = self._control.authority.issuer.trust.fingerprint
+        names = (membership.group for membership in (record.memberships if record else ()))
+        joined = {group_id(fingerprint, name): name for name in names}
         return Voucher.write(
             self._control.authority.issuer,
             None if is_voter else store.tree,
@@ -137,7 +140,8 @@ class SiteHandlers:
             description=description_of(query.schema_id, route.schemas),
             groups={VOTERS_GROUP: True}
             if is_voter
-            else {group: is_member for group, is_member in query.groups if group in joined},
+            else {joined[group]: is_member for group, is_member in query.groups if group in joined},
+            membership=writer.membership,
         )
 
     async def open(self, sender: Identity, query: OpenVoucher) -> VoucherKeys:
@@ -193,11 +197,14 @@ class SiteHandlers:
     def _checked(self, raw: bytes, mirror: Address) -> Voucher:
         """Parse a voucher, and check that the mirror's site has signed it.
 
-        This prevents a link from passing one site off as another.
+        This prevents a link from passing one site off as another, and a site from claiming another's node.
         """
         voucher = Voucher.check(raw)
         if voucher.fingerprint not in self._fingerprints(mirror.variant):
             raise FrameRejected("cluster", "the voucher is from another mesh")
+        # Readers accept no events with the voucher of a voter.
+        if VOTERS_GROUP not in voucher.groups:
+            voucher.check_membership()
         return voucher
 
     async def revocations(self, sender: Identity, query: SiteQuery) -> SignedRevocations:

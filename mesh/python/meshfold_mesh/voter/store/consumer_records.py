@@ -63,6 +63,7 @@ from meshfold_mesh.protocol.consumers import (
 )
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.partition import Partition
+from meshfold_mesh.protocol.producer_groups import consumer_group
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import (
     DOWNSTREAM_SHOWN_MAX,
@@ -112,12 +113,14 @@ def _has_moved(value: bytes) -> bool:
 class ConsumerRecords:
     """Serves the queries about consumers on the leading voter.
 
+    :param fingerprint: that of the mesh
     :param require: returns the address of a route if a member may take an action on it, and raises otherwise
     """
 
     def __init__(
         self,
         *,
+        fingerprint: str,
         book: GrantStore,
         audit: AuditLog,
         handlers: Handlers,
@@ -130,6 +133,7 @@ class ConsumerRecords:
         supersessions: SupersessionRecords,
         request_work: RequestWork,
     ) -> None:
+        self._fingerprint = fingerprint
         self._book = book
         self._audit = audit
         self._log = log
@@ -173,6 +177,7 @@ class ConsumerRecords:
             msgspec.structs.replace(count, route=self._require(sender, Action.META_READ, count.route).text)
             for count in progress.inputs
         ]
+        group = consumer_group(self._fingerprint, name.consumer) if query.token else b""
         return TaskRecord(
             name=name.consumer,
             task=name.task,
@@ -180,7 +185,7 @@ class ConsumerRecords:
             token=query.token,
             node=sender.name,
             node_id=sender.tag.hex(),
-            producer=ProducerId.of_task(name, failover=bool(query.token)).producer(sender.tag),
+            producer=ProducerId.of_task(name, group).producer(sender.tag),
             progress=msgspec.structs.replace(progress, inputs=inputs),
         )
 

@@ -28,8 +28,9 @@ from meshfold_mesh.protocol.producer_groups import (
     JoinedGroup,
     JoinGroup,
     WriterGroups,
-    consumer_group,
+    consumer_group_name,
     group_id,
+    group_name,
 )
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.store import StreamOffset
@@ -51,12 +52,14 @@ GRACE_NS: Final = 3 * 10**9
 class GroupMembers:
     """Serves the queries about producer groups on the leading voter.
 
+    :param fingerprint: that of the mesh
     :param require: returns the address of a route if a member may take an action on it, and raises otherwise
     """
 
     def __init__(
         self,
         *,
+        fingerprint: str,
         clock: HybridClock,
         book: GrantStore,
         handlers: Handlers,
@@ -66,6 +69,7 @@ class GroupMembers:
         quotas: RecordQuotas,
         require: Callable[[Identity, Action, str], Address],
     ) -> None:
+        self._fingerprint = fingerprint
         self._clock = clock
         self._book = book
         self._catalog = catalog
@@ -90,11 +94,14 @@ class GroupMembers:
         async with self._changing:
             await self._catalog.lead()
             group = (
-                consumer_group(query.consumer) if query.consumer else self._api_group(sender.name, address)
+                consumer_group_name(query.consumer)
+                if query.consumer
+                else self._api_group(sender.name, address)
             )
+            joined = JoinedGroup(group_id(self._fingerprint, group))
             if self._catalog.writer(address.text, sender.tag) is None:
                 # It joins again when it declares the route.
-                return JoinedGroup(group)
+                return joined
             known = self._catalog.groups(address.text, sender.tag)
             others = [
                 membership for membership in (known.memberships if known else ()) if membership.group != group
@@ -109,10 +116,10 @@ class GroupMembers:
             key = f"groups/{address.text}/{sender.tag.hex()}"
             with self._quotas.reserved((key, GROUPS_RECORD.encode(record))):
                 await self._catalog.put_groups(address.text, sender.tag, record)
-        return JoinedGroup(group)
+        return joined
 
     def _api_group(self, node: str, address: Address) -> bytes:
-        """Return the group of the nodes to which the same roles give a route."""
+        """Return the name of the group of the nodes to which the same roles give a route."""
         rules = self._catalog.rules
         member = member_of(node)
         roles = sorted(
@@ -124,8 +131,8 @@ class GroupMembers:
             )
         )
         if roles:
-            return group_id(f"roles {' '.join(roles)}")
-        return group_id("open mesh" if rules.is_open else f"member {member}")
+            return group_name(f"roles {' '.join(roles)}")
+        return group_name("open mesh" if rules.is_open else f"member {member}")
 
     async def _groups(self, sender: Identity, query: GroupsQuery) -> WriterGroups:
         address = self._require(sender, Action.META_READ, query.route)
@@ -134,7 +141,8 @@ class GroupMembers:
         # The reader may have noticed a new policy before `_end_all` has.
         record = await self._end_lost(address, query.writer)
         groups = [
-            (membership.group, membership.end_ns) for membership in (record.memberships if record else ())
+            (group_id(self._fingerprint, membership.group), membership.end_ns)
+            for membership in (record.memberships if record else ())
         ]
         return WriterGroups(groups, StreamOffset() if head is None else head.counted)
 

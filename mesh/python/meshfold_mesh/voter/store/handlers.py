@@ -30,7 +30,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import ListedTask
 from meshfold_mesh.protocol.latest_routes import has_snapshots
-from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocatedRoute, LocateRoute
+from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, SITES_MAX, LocatedRoute, LocateRoute
 from meshfold_mesh.protocol.purge import (
     DURABLE_PURGE,
     DURABLE_TOMBSTONE,
@@ -214,6 +214,7 @@ class StoreHandlers:
         handlers.serve(DURABLE_TOMBSTONE, self.tombstone)
         handlers.serve(DURABLE_STORE, self.store)
         self._groups = GroupMembers(
+            fingerprint=me.mesh_fingerprint,
             clock=me.clock,
             book=trust.book,
             handlers=handlers,
@@ -224,6 +225,7 @@ class StoreHandlers:
             require=self._require,
         )
         self._tasks = ConsumerRecords(
+            fingerprint=me.mesh_fingerprint,
             book=trust.book,
             audit=diagnostics.audit,
             handlers=handlers,
@@ -327,7 +329,7 @@ class StoreHandlers:
             )
             if query.token and (known is None or record.token > known.token):
                 check_leadership(query.proof, self._trust.voters, sender.tag, record.election, record.token)
-            writer = self._writer(sender, address)
+            writer = msgspec.structs.replace(self._writer(sender, address), membership=query.membership)
             with self._quotas.reserved(
                 (f"route/{text}", ROUTE_RECORD.encode(record)),
                 (f"writer/{text}/{sender.tag.hex()}", WRITER_RECORD.encode(writer)),
@@ -542,13 +544,25 @@ class StoreHandlers:
         """Handle `durable_locate`."""
         book = self._trust.book
         require_action(book, sender, Action.META_READ | Action.OWN, "find the route of an event")
+
+        def may_read(address: Address) -> bool:
+            return any(
+                book.probe(sender.tag, action, address).allowed for action in (Action.META_READ, Action.OWN)
+            )
+
+        # The end of a link gets no keys of other sites.
+        mirrors = {} if sender.name.startswith(LINK_PREFIX) else self._catalog.mirrors.get(query.tag, {})
+        sites = sorted(site for site, mirror in mirrors.items() if may_read(mirror))
+        located = LocatedRoute(
+            mirror=mirrors[sites[0]].text if sites else "",
+            sites=sites[:SITES_MAX],
+            has_denied_mirror=len(sites) < len(mirrors),
+        )
         if (address := self._catalog.by_tag.get(query.tag)) is None:
-            return LocatedRoute()
-        if not any(
-            book.probe(sender.tag, action, address).allowed for action in (Action.META_READ, Action.OWN)
-        ):
-            return LocatedRoute(is_denied=True)
-        return LocatedRoute(address.text, self._stored.state(address.text))
+            return located
+        if not may_read(address):
+            return msgspec.structs.replace(located, is_denied=True)
+        return msgspec.structs.replace(located, address=address.text, state=self._stored.state(address.text))
 
     async def generation(self, sender: Identity, query: GenerationQuery) -> Generation:
         """Handle `durable_generation`."""

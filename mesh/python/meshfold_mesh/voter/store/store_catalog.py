@@ -137,6 +137,7 @@ ROUTE_RECORD: Final = Codec("control.route", RouteRecord)
 class GroupMembership(NamedTuple):
     """A writer's membership in a producer group."""
 
+    #: the result of `group_name`
     group: bytes
     #: the consumer that the group runs; empty if it writes for tokens
     consumer: str
@@ -243,6 +244,25 @@ class StoreCatalog:
 
         self._observe_durable(update)
         return addresses
+
+    @cached_property
+    def mirrors(self) -> dict[bytes, dict[str, Address]]:
+        """The mirrors by the tag in the ids of their events, and by site. It is updated like `index`."""
+        mirrors: dict[bytes, dict[str, Address]] = {}
+
+        def update(text: str, times: int) -> None:
+            if (site := (address := Address.parse(text)).site) is None:
+                return
+            by_site = mirrors.setdefault(address.home_tag, {})
+            if times > 0:
+                by_site[site] = address
+            else:
+                by_site.pop(site, None)
+            if not by_site:
+                del mirrors[address.home_tag]
+
+        self._observe_durable(update)
+        return mirrors
 
     @cached_property
     def task_producers(self) -> dict[tuple[str, bytes], list[bytes]]:
