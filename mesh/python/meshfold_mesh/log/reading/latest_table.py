@@ -322,9 +322,10 @@ def _head(batch: Batch) -> Batch:
         payload=None if batch.payload is None else b"",
         token=batch.token,
         late=batch.late,
-        hlc=capped_hlc(batch.hlc, batch.stored_ns),
+        hlc=capped_hlc(batch.hlc, batch.first_stored_ns),
         description=batch.description,
         stored_ns=batch.stored_ns,
+        home_ns=batch.home_ns,
         seed=batch.seed,
     )
 
@@ -342,7 +343,7 @@ def _value_of(batch: Batch, part: SnapshotPart, row: _Row, payload: bytes | None
         seed=row.seed,
         token=0,
         late=False,
-        hlc=capped_hlc(row.hlc, batch.stored_ns),
+        hlc=capped_hlc(row.hlc, batch.first_stored_ns),
         description=part.schemas.get(row.schema_id, b""),
     )
     *_, window_ns, is_provisional = events[0]
