@@ -60,6 +60,7 @@ class ConsumerAdmin:
     ) -> None:
         self._node = host.me.name
         self._book = host.trust.book
+        self._voters = host.trust.known_voters
         self._audit = host.diagnostics.audit
         self._waiting = host.waiting
         self._find = find
@@ -180,7 +181,9 @@ class ConsumerAdmin:
 
     async def _sync(self, sender: Identity, asked: SyncTask) -> CommandResult:
         (runner,) = await self._wait_for([(asked.name, asked.task)])
-        self._require_control(sender, runner, "move")
+        # A voter announces the supersessions of another site.
+        if sender.tag not in self._voters.by_tag:
+            self._require_control(sender, runner, "move")
         consumer = self._find(asked.name)
         assert consumer is not None
         registration = consumer.registration(asked.task)

@@ -86,6 +86,9 @@ class Registration:
         elif self.command is not None:
             # The voters learn from the report which results the command has superseded.
             self._is_due.set()
+            if runner.progress(runner.saved_offset()).is_recomputing:
+                # Their statement for other sites has to precede the recomputed results.
+                await self.report_promptly()
         self._check_inputs()
 
     def _request_report(self, reason: bytes) -> None:
@@ -189,8 +192,8 @@ class Registration:
                 self._has_command.set()
                 self._was_answered.set()
 
-    async def finish(self) -> None:
-        """Report the task's final offset, if the voters respond promptly."""
+    async def report_promptly(self) -> None:
+        """Report a change, such as the task's final offset, if the voters respond promptly."""
         if self._context.log.reachable and self._request() != self._reported:
             with contextlib.suppress(MeshfoldError, TimeoutError):
                 async with asyncio.timeout(WAIT_S):

@@ -176,7 +176,7 @@ class TaskConsumer(Supervised, Consumer):
         await all_of([supervisor.flush() for supervisor in self._supervisors.values()])
 
     async def _report_end(self) -> None:
-        await all_of([supervisor.registration.finish() for supervisor in self._supervisors.values()])
+        await all_of([supervisor.registration.report_promptly() for supervisor in self._supervisors.values()])
 
     def _why_not_ready(self) -> str:
         return "; ".join(self._host.diagnostics.problems.lines()) or super()._why_not_ready()

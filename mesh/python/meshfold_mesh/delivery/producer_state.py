@@ -50,3 +50,7 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_counted: bool = False
     #: the events that were counted as missed, and have not arrived since
     missing: int = 0
+    #: for a route of another site: `Batch.home_ns` of the frame that `stored_ns` is about
+    home_ns: int = 0
+    #: the times of the last route statement's writers, which the reader has compared with its frames
+    compared_ns: tuple[int, ...] = ()

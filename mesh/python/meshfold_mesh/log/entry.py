@@ -34,6 +34,9 @@ __all__ = (
     "REFILL_HEADER",
     "RETIREMENT_SEQ",
     "SNAPSHOT_SCHEMA",
+    "STATEMENT_SEQ",
+    "VOTER_SCHEMA_TAG",
+    "WITH_GAPS_SEQ",
     "EntryHeader",
     "EntryLabel",
     "EntryRows",
@@ -48,10 +51,12 @@ __all__ = (
     "has_gaps",
     "is_announcement",
     "is_for_reader",
+    "is_from_voter",
     "is_progress",
     "is_replaceable",
     "is_retirement",
     "is_snapshot",
+    "is_statement",
     "pack",
     "progress_batch",
     "schema_tag_of",
@@ -73,6 +78,8 @@ TICKETS_CACHED: Final = 256
 PRODUCERS_CACHED: Final = 4096
 #: The schema tag of an entry whose frames have several schemas. Other tags are the start of a schema's id.
 ANY_SCHEMA: Final = bytes(4)
+#: That of an entry which a node stores as a voter. Its labels are numbered apart from those as a writer.
+VOTER_SCHEMA_TAG: Final = b"vote"
 _LABEL: Final = struct.Struct(">8sQQI32s8s4s")
 _ROWS: Final = struct.Struct(">QIIqq")
 #: The limit of the numbers in `EntryRows`, which keeps their sums within 64 bits.
@@ -89,7 +96,9 @@ _ANNOUNCEMENT: Final = 3
 #: That of one in which a voter names retired writers.
 RETIREMENT_SEQ: Final = 4
 #: That of one with gaps, so that a history need not open the others.
-_WITH_GAPS: Final = 5
+WITH_GAPS_SEQ: Final = 5
+#: That of a voter's route statement.
+STATEMENT_SEQ: Final = 6
 #: The bits that hold the length of the producer id, and those that announce the parts of a position.
 _ID_BITS: Final = 24
 _WITH_EVENT: Final = 32
@@ -141,7 +150,7 @@ def progress_batch(content: bytes, *, is_replaceable: bool = False) -> Sections:
     :param is_replaceable: whether the next such report of its signer on the route makes it unnecessary
     """
     if report_gaps(content):
-        return Sections(_WITH_GAPS, 0, content, b"")
+        return Sections(WITH_GAPS_SEQ, 0, content, b"")
     return Sections(_REPLACEABLE if is_replaceable else 1, 0, content, b"")
 
 
@@ -157,7 +166,7 @@ def is_announcement(header: Header) -> bool:
 
 def has_gaps(header: Header) -> bool:
     """Return whether a frame is a progress report that may have gaps."""
-    return header.schema_id == PROGRESS_SCHEMA and header.first_seq in (_WITH_GAPS, _ANNOUNCEMENT)
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq in (WITH_GAPS_SEQ, _ANNOUNCEMENT)
 
 
 def is_replaceable(header: Header) -> bool:
@@ -168,6 +177,16 @@ def is_replaceable(header: Header) -> bool:
 def is_retirement(header: Header) -> bool:
     """Return whether a frame claims to be a voter's report of retired writers."""
     return header.schema_id == PROGRESS_SCHEMA and header.first_seq == RETIREMENT_SEQ
+
+
+def is_statement(header: Header) -> bool:
+    """Return whether a frame claims to be a voter's route statement."""
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq == STATEMENT_SEQ
+
+
+def is_from_voter(header: Header) -> bool:
+    """Return whether a frame is of a kind that only a voter may sign."""
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq in (RETIREMENT_SEQ, STATEMENT_SEQ)
 
 
 def is_progress(frame: bytes) -> bool:

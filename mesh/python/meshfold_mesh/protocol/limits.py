@@ -46,6 +46,7 @@ __all__ = (
     "SITE_JOURNAL",
     "SITE_OPEN_CALLS",
     "SITE_REVOCATIONS",
+    "SITE_STATEMENTS",
     "SITE_VOTER_CHANGES",
     "WATCHES",
 )
@@ -209,5 +210,7 @@ SITE_ADMISSIONS: Final = Limit(
 OPEN_ADMISSIONS: Final = Limit("open_admissions", "pending attempts to join", 16, total=32)
 #: Lists of revoked producers and of voters. Each costs a query to the voters, and can change the control log.
 SITE_REVOCATIONS: Final = Limit("revocations", "reports of revocations", 16, per_s=0.1)
+#: Each can cause two writes to the control log. A link that starts hands over one for each channel.
+SITE_STATEMENTS: Final = Limit("route_statements", "route statements", 512, per_s=1)
 #: Changes of a site's voters, each of which can rotate the keys of the routes that it receives.
 SITE_VOTER_CHANGES: Final = Limit("voter_changes", "changes of its voters", 16, per_s=0.001)

@@ -2,7 +2,8 @@
 
 The incarnations of a task begin with its **state id**, which changes with each rewind. So the producer and
 the state id name the results of one state, whichever node has stored them, when, and how often. Only the
-voters create these records, and only for a rewind that an operator has requested.
+voters create these records, and only for a rewind that an operator has requested. Those of a mirror are
+copied from the route statements of its site.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class Downstream(Record, frozen=True):
     consumers: Annotated[list[DownstreamConsumer], msgspec.Meta(max_length=DOWNSTREAM_SHOWN_MAX)] = []
     #: how many more there are, which do not fit or which the sender may not list
     omitted: Count = 0
-    #: the linked sites that receive the results, and keep the earlier ones
+    #: the linked sites that receive the results. Their operators rewind their own consumers
     sites: Annotated[list[Name], msgspec.Meta(max_length=DOWNSTREAM_SHOWN_MAX)] = []
     #: whether a pipeline that is rewound depends on the order of inputs that may have been refilled
     is_reordered: bool = False

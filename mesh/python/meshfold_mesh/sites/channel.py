@@ -110,6 +110,8 @@ class Channel(msgspec.Struct):
     position: HomePosition = START
     #: see `IncomingProgress`
     owed: HomePosition | None = None
+    #: the bundle with the newest route statement; on the receiver 0 once its voters have recorded that
+    route_statement: int = 0
 
     @property
     def skips_values(self) -> bool:

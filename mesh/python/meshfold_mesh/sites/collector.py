@@ -20,7 +20,7 @@ from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, is_retirement
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, is_from_voter, is_statement
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.frames import StoredFrame, StoredFrames
 from meshfold_mesh.log.reading.home_position import Completeness, HomeEntry, HomePosition
@@ -30,6 +30,7 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.retirements import VOTERS_GROUP
+from meshfold_mesh.protocol.route_statements import statement_group
 from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
 from meshfold_mesh.protocol.store import FollowResponse
 from meshfold_mesh.protocol.vouchers import VouchRequest
@@ -183,7 +184,7 @@ class FrameCollector:
         position = HomePosition.of(entry.stream_offset)
         self._on_read(position)
         own = CollectedFrame(b"", frame, HomeEntry(position, entry.is_refilled))
-        if is_retirement(header):
+        if is_from_voter(header):
             opener.verify_stored(route.addr, frame, await self._log.proofs.voter(route.addr, tag), "none")
             # A site that was removed here may still reach the other site on another path.
             if not is_mirror(route.address):
@@ -242,8 +243,10 @@ class FrameCollector:
             memberships = (
                 {} if theirs else await groups.memberships(self._route.addr, header.sender_tag, entry)
             )
-            if is_retirement(header):
+            if is_from_voter(header):
                 memberships = {VOTERS_GROUP: True}
+            if is_statement(header):
+                memberships = {VOTERS_GROUP: True, statement_group(frame): True}
             token = state.token if state else 0
             if header.schema_id != PROGRESS_SCHEMA:
                 self._schema_id = header.schema_id

@@ -210,7 +210,9 @@ class ChannelExporter:
             headers = [Header.parse(frame) for frame in group]
             count = sum(events_of(header, payloads=payloads) for header in headers)
             packed = pack_entries(islice(entries, len(group)))
-            self._journal.append(channel, Bundle(count, voucher, pack(group), packed))
+            bundle = Bundle(count, voucher, pack(group), packed)
+            self._journal.append(channel, bundle)
+            self._journal.keep_route_statement(channel, channel.head.bundles, bundle)
             self._journal.end_run(channel, channel.open_run.add(headers))
         channel.position = max([channel.position, *(own.home.position for own in collected)])
 

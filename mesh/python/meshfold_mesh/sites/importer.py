@@ -13,11 +13,13 @@ from meshfold_core.errors import FrameRejected, SchemaMismatch
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.log import DurableLog, ProducerId, Retention, Sections
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, fill_entries
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, fill_entries, unpack
 from meshfold_mesh.log.reading.home_position import START
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
+from meshfold_mesh.protocol.route_statements import SITE_STATEMENT, RecordStatement
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.protocol.store import CheckResponse, DeclareResponse
+from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.incoming_progress import IncomingProgress, StoredUntil
 from meshfold_mesh.sites.journal import LinkJournal
@@ -41,13 +43,16 @@ class ChannelImporter:
 
     def __init__(
         self,
+        *,
         log: DurableLog,
         journal: LinkJournal,
         channel: Channel,
         mirror: Route[Any],
         rules: LinkRules,
         progress: IncomingProgress,
+        voters: VoterClient,
     ) -> None:
+        self._voters = voters
         self._progress = progress
         self._log = log
         self._journal = journal
@@ -96,7 +101,8 @@ class ChannelImporter:
     async def run(self, working: Callable[[], None]) -> None:
         """Store bundles until cancelled.
 
-        Raises the same errors as `DurableLog.declare` and `DurableLog.store_with_retries`.
+        Raises the same errors as `DurableLog.declare`, `DurableLog.store_with_retries` and
+        `StatementHandlers.record`.
 
         :param working: a progress callback, called after each step
         """
@@ -117,7 +123,20 @@ class ChannelImporter:
                 self._journal.store_again(channel)
             channel.cursor = generation.encode()
             self._declared = True
+            # The mirror may have been purged, or the voters restored from a backup.
+            await self._record_statement()
             await self._store(declared, working)
+
+    async def _record_statement(self) -> None:
+        """Hand the newest route statement to the voters, before any later bundle is stored."""
+        channel = self._channel
+        number = channel.route_statement
+        if (bundle := self._journal.route_statement(channel)) is not None:
+            query = RecordStatement(self.mirror.address, bundle.voucher, unpack(bundle.frames)[0])
+            if refused := (await self._voters.ask(SITE_STATEMENT, query)).refused:
+                self._journal.totals.reject(refused)
+        if channel.route_statement == number:
+            channel.route_statement = 0
 
     def _takes_new_schema(self, voucher: bytes) -> bool:
         """Set the mirror's schema from a voucher, so that commands can decode its values.
@@ -142,6 +161,8 @@ class ChannelImporter:
         while self._declared:
             if self._space.ask_in_s() == 0:
                 self._space.take(await self._log.proofs.state(self.mirror.address, ASK_S))
+            while channel.route_statement:
+                await self._record_statement()
             number = journal.unstored(channel)
             if number is None:
                 working()

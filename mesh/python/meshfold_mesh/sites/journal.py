@@ -17,7 +17,7 @@ from meshfold_core.formats import Format
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.sqlite import connect, typed_errors
-from meshfold_mesh.log.entry import unpack
+from meshfold_mesh.log.entry import is_statement, unpack
 from meshfold_mesh.log.reading.home_position import START, HomePosition
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.chunk_runs import RUN_MAX
@@ -44,6 +44,7 @@ CREATE TABLE IF NOT EXISTS overtaking (channel INT, number INT, stored INT, PRIM
 CREATE INDEX IF NOT EXISTS unstored ON overtaking (channel, stored);
 CREATE TABLE IF NOT EXISTS runs (channel INT, low INT, high INT, PRIMARY KEY (channel, high));
 CREATE TABLE IF NOT EXISTS fragments (channel INT, start INT, data BLOB, PRIMARY KEY (channel, start));
+CREATE TABLE IF NOT EXISTS route_statements (channel INTEGER PRIMARY KEY, bundle BLOB);
 CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 """
 _CHANNEL: Final = Codec("link.channel", Channel)
@@ -105,6 +106,14 @@ def _is_well_formed(bundle: Bundle) -> bool:
     except FrameRejected:
         return False
     return bool(bundle.entries and bundle.home_entries)
+
+
+def _has_route_statement(bundle: Bundle) -> bool:
+    """A statement has a voucher of its own, and so a bundle."""
+    try:
+        return not bundle.events and is_statement(Header.parse(unpack(bundle.frames)[0]))
+    except FrameRejected:
+        return False
 
 
 class LinkJournal:
@@ -205,6 +214,19 @@ class LinkJournal:
         """Return the offset of a bundle after the floor, and the journal time at which it was added."""
         row = self._row("SELECT mark, at_ms FROM bundles WHERE channel = ? AND number = ?", channel, number)
         return _OFFSET.decode(row[0]), row[1]
+
+    def keep_route_statement(self, channel: Channel, number: int, bundle: Bundle) -> None:
+        """If a new bundle has the newest route statement, keep a copy that does not expire."""
+        if number > channel.route_statement and _has_route_statement(bundle):
+            row = channel.key, _BUNDLE.encode(bundle)
+            self._db.execute("INSERT OR REPLACE INTO route_statements VALUES (?, ?)", row)
+            channel.route_statement = number
+
+    def route_statement(self, channel: Channel) -> Bundle | None:
+        """Return that copy."""
+        query = "SELECT bundle FROM route_statements WHERE channel = ?"
+        row = self._db.execute(query, (channel.key,)).fetchone()
+        return None if row is None else _BUNDLE.decode(row[0])
 
     def contradicts(self, channel: Channel, mark: ChannelOffset) -> bool:
         """Return whether this end has different totals or a different hash at that bundle number."""
@@ -378,7 +400,8 @@ class LinkJournal:
     def prune(self, channel: Channel, before_ms: int, retention_bytes: int) -> None:
         """Remove the oldest bundles that exceed the limits.
 
-        An undelivered bundle is removed only because of its age, and only on the sender.
+        An undelivered bundle is removed only because of its age, and only on the sender. If that is the
+        newest route statement, it is appended again.
         """
         last = channel.head.bundles if channel.outgoing else channel.done
         for number in range(channel.floor.bundles + 1, min(last, channel.floor.bundles + PRUNED_MAX) + 1):
@@ -389,6 +412,11 @@ class LinkJournal:
                 return
             self._remove(channel, number)
             channel.floor = mark
+            is_needed = number == channel.route_statement and not delivered
+            if is_needed and (kept := self.route_statement(channel)) is not None:
+                self.append(channel, kept)
+                self.end_run(channel, channel.open_run.add(()))
+                channel.route_statement = channel.head.bundles
 
     def waiting_bytes(self) -> int:
         """Return the size of the received bundles that are early or not yet in the mesh's store."""

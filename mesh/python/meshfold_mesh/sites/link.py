@@ -300,7 +300,13 @@ class SiteLink:
                 address = _parse(address_of(name))
                 mirror = mirror_of(address, self.name)
                 importer = ChannelImporter(
-                    self._parts.durable.log, journal, channel, mirror, self._rules, self._incoming
+                    log=self._parts.durable.log,
+                    journal=journal,
+                    channel=channel,
+                    mirror=mirror,
+                    rules=self._rules,
+                    progress=self._incoming,
+                    voters=self._parts.voter_client,
                 )
                 self.importers[name] = importer
                 self._keep(f"storing {name.replace(address.text, address.short)}", importer.run)

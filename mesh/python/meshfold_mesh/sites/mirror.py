@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 
 from meshfold_mesh.log import Sections
-from meshfold_mesh.log.entry import is_progress, unpack
+from meshfold_mesh.log.entry import WITH_GAPS_SEQ, has_gaps, is_progress, unpack
 from meshfold_mesh.log.reading.home_position import Completeness, unpack_entries
 from meshfold_mesh.log.reading.mirrored import MIRRORED_BATCH, MIRRORED_PAYLOADS, MirroredBatch
 from meshfold_mesh.sites.messages import Bundle
@@ -56,8 +56,11 @@ def wrap(
         bundle.voucher, frames, after_gap, has_overtaken, bundle.entries, completeness or Completeness()
     )
     has_events = not all(is_progress(frame) for frame, _ in parts)
+    if not has_events:
+        # A history opens only the reports with gaps.
+        number = WITH_GAPS_SEQ if any(has_gaps(Header.parse(frame)) for frame, _ in parts) else 1
     return Sections(
-        number if has_events else 1,
+        number,
         int(has_events),
         MIRRORED_BATCH.encode(meta),
         MIRRORED_PAYLOADS.encode([payload for _, payload in parts if payloads]),

@@ -234,6 +234,7 @@ class ChannelReceiver:
             self._overflowed.add(channel.route)
             return
         journal.hold(channel, number, bundle)
+        journal.keep_route_statement(channel, number, bundle)
         journal.close_up(channel)
         if closing.overtakes is not None:
             journal.overtake(channel, *closing.overtakes)

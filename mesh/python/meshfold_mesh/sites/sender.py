@@ -352,10 +352,13 @@ class ChannelSender:
     def _newest(self) -> int | None:
         """Return the next bundle of the newest complete run that has not been sent.
 
-        A run that is partly sent is finished first.
+        A run that is partly sent is finished first. A route statement precedes both, because the results
+        of a rewind must not overtake it.
         """
         channel = self.channel
         passed = self._passed
+        if (number := channel.route_statement) > channel.floor.bundles and not passed.leading(number, number):
+            return number
         if self._next_of_run() is None:
             top = channel.head.bundles - channel.open_run.bundles
             first, last = next(span for span in reversed(passed.ranges) if span[0] <= top)

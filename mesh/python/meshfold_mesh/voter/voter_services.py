@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol import links
-from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.store import DURABLE_WRITER_ADDED
+from meshfold_mesh.protocol.call import Call
+from meshfold_mesh.protocol.route_statements import SITE_STATEMENT
 from meshfold_mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.voter.backup_schedule import BackupSchedule
@@ -91,7 +91,7 @@ class VoterServices:
             connection=connection,
             diagnostics=diagnostics,
             handlers=responder,
-            notify=lambda tag: scope.isolate("notifying a writer", self._notify_writer(tag)),
+            notify=lambda *notice: scope.isolate("notifying a member", self._notify(*notice)),
             log=control.log,
             rules=control.rules,
         )
@@ -238,13 +238,13 @@ class VoterServices:
         self.backups.start(scope)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
 
-    async def _notify_writer(self, tag: bytes) -> None:
+    async def _notify(self, tag: bytes, call: Call[Any, Any], request: object) -> None:
         parts = self._parts
         with contextlib.suppress(MeshfoldError):
             if tag == parts.me.identity.tag:
-                await parts.responder.answer_self(DURABLE_WRITER_ADDED, NOTHING)
-            elif (writer := parts.trust.directory.lookup(tag)) and parts.trust.directory.alive(tag):
-                await parts.requester.ask(writer, DURABLE_WRITER_ADDED, NOTHING)
+                await parts.responder.answer_self(call, request)
+            elif (member := parts.trust.directory.lookup(tag)) and parts.trust.directory.alive(tag):
+                await parts.requester.ask(member, call, request)
 
     def _stop_answering_itself(self) -> None:
         self._parts.voter_client.answers_itself = False
@@ -257,9 +257,20 @@ class VoterServices:
     def _serve_links(self, leader: LeaderHandlers) -> None:
         from meshfold_mesh.voter.links.link_handlers import LinkHandlers
         from meshfold_mesh.voter.links.site_handlers import SiteHandlers
+        from meshfold_mesh.voter.links.statement_handlers import StatementHandlers
 
         parts = (self._parts.me.clock, self._parts.trust.book, self._parts.diagnostics.audit, self.control)
-        sites = SiteHandlers(*parts, self._parts.me.budgets)
+        sites = SiteHandlers(*parts, self._parts.me.budgets, self._parts.trust.known_voters)
+        statements = StatementHandlers(
+            clock=self._parts.me.clock,
+            book=self._parts.trust.book,
+            sealing=self._parts.sealing,
+            budgets=self._parts.me.budgets,
+            control=self.control,
+            store=self.store,
+            checked=sites.checked,
+        )
+        leader.serve(SITE_STATEMENT, statements.record)
         leader.serve(SITE_VOUCH, sites.vouch)
         leader.serve(SITE_OPEN, sites.open)
         leader.serve(links.LINK_REVOCATIONS, sites.revocations)

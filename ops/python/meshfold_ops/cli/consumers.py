@@ -315,7 +315,7 @@ def _downstream_lines(downstream: Downstream) -> list[str]:
             lines.append(f"{what} is rewound afterwards{expired * bool(other.expired_ns)}")
     lines += [f"further consumers that are not listed: {downstream.omitted}"] * bool(downstream.omitted)
     lines += [
-        f"the site {site} cannot be corrected: it gets the new results, and keeps the earlier ones"
+        f"the site {site} replaces the earlier results; its pipelines report that they need a rewind"
         for site in downstream.sites
     ]
     return ["downstream:", *(f"  {line}" for line in lines)] if lines else []

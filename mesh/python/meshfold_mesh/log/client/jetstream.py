@@ -237,6 +237,7 @@ class JetStream:
         *,
         rows: EntryRows | None = None,
         is_refill: bool = False,
+        schema_tag: bytes = b"",
     ) -> tuple[int, bytes]:
         """Store a message with a label.
 
@@ -261,7 +262,7 @@ class JetStream:
             events,
             digest,
             me.graph.incarnation,
-            schema_tag_of(data),
+            schema_tag or schema_tag_of(data),
             rows,
         )
         headers = {

@@ -159,7 +159,7 @@ class Proofs:
         return self._writers[tag]
 
     async def voter(self, address: Address, tag: bytes) -> Identity:
-        """Return the identity of a current or former voter that has stored retirements. Waits for the voters.
+        """Return the identity of a current or former voter that has stored entries. Waits for the voters.
 
         :raises FrameRejected: with reason `role` if the tag is not that of one
         :raises GrantDenied: if this node may not read the route
@@ -171,7 +171,7 @@ class Proofs:
             elif proof.result == "pending":
                 await asyncio.sleep(PENDING_S)
             else:
-                raise FrameRejected("role", f"{tag.hex()} reports retirements, but was never a voter")
+                raise FrameRejected("role", f"{tag.hex()} signs as a voter, but was never one")
         return self._signers[tag]
 
     async def identity(self, address: Address, tag: bytes) -> Identity | None:

@@ -28,8 +28,8 @@ from meshfold_mesh.log.entry import (
     SNAPSHOT_SCHEMA,
     group_in,
     has_gaps,
+    is_from_voter,
     is_progress,
-    is_retirement,
     is_snapshot,
 )
 from meshfold_mesh.log.offset import ReaderOffset
@@ -395,7 +395,7 @@ class BrokerBatches:
         )
         if opened is None:
             return None
-        if route.addr.site is not None and not is_retirement(opened.header):
+        if route.addr.site is not None and not is_from_voter(opened.header):
             self._take_mirrored(frame, opened, order)
             return None
         await self._query_if_missing(route, opened)

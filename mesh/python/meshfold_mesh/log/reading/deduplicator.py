@@ -20,10 +20,12 @@ from meshfold_mesh.log.entry import (
     is_announcement,
     is_replaceable,
     is_retirement,
+    is_statement,
 )
 from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
 from meshfold_mesh.log.reading.gap_detector import GapDetector
 from meshfold_mesh.log.reading.home_position import HomeEntry, HomePosition
+from meshfold_mesh.log.reading.last_events import report_of_statement
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
@@ -274,6 +276,10 @@ class Deduplicator:
             return None
         if is_retirement(header):
             return self.gaps.retirement(report, batch.meta)
+        if is_statement(header):
+            # A reader at the route's own site asks the voters instead.
+            is_needed = self.gaps.reads_progress and batch.route.addr.site is not None
+            return report_of_statement(self.offset, report) if is_needed else None
         if batch.sender == self.own_tag and (is_announcement(header) or self._is_copy(report)):
             return None
         if batch.sender == self.own_tag and is_replaceable(header):

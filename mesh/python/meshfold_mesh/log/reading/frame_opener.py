@@ -22,7 +22,7 @@ from meshfold_mesh.log.client.earlier_keys import EarlierKeys
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.schemas import SchemaCache
 from meshfold_mesh.log.disk.write_ahead_log import Row
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, is_for_reader, is_retirement, unpack
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, is_for_reader, is_from_voter, unpack
 from meshfold_mesh.log.reading.deduplicator import Deduplicator, chunk_of
 from meshfold_mesh.log.reading.frames import StoredFrame
 from meshfold_mesh.member.policy_sync import PolicySync
@@ -177,10 +177,10 @@ class StoredFrameOpener:
         payloads &= action is not Action.META_READ
         if not is_for_reader(header, payloads=payloads):
             return None
-        if is_retirement(header):
+        if is_from_voter(header):
             voter = await self._proofs.voter(route.addr, header.sender_tag)
             if header.flags & Flags.ENC:
-                raise FrameRejected("flags", "a report of retirements is never encrypted")
+                raise FrameRejected("flags", "the report of a voter is never encrypted")
             return self._sealing.opener.open_stored(route.addr, frame.data, voter, "none", payloads=payloads)
         sender = await self._proofs.writer(route.addr, header.sender_tag, header.incarnation, frame.entry)
         secrecy = await self.accepted_secrecy(route, header)

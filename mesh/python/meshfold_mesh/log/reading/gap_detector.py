@@ -162,6 +162,7 @@ class GapDetector:
                 may_repeat=may_repeat,
                 is_counted=True,
                 missing=missing,
+                home_ns=batch.home_ns,
             )
         offset.set_producer(name, after)
         return replace(batch, states=(before, after))

@@ -16,7 +16,7 @@ import msgspec
 from meshfold_core.errors import DecodeError, FrameRejected
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.vouchers import Vouchers
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, ProducerId, is_for_reader, is_retirement
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, ProducerId, is_for_reader, is_from_voter
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame
 from meshfold_mesh.log.reading.home_position import Completeness
 from meshfold_mesh.log.reading.latest_table import SNAPSHOT_PART, SnapshotPart
@@ -74,8 +74,8 @@ class SiteFrames:
         header = Header.parse(frame.data)
         if not is_for_reader(header, payloads=payloads):
             return None
-        if is_retirement(header) != (VOTERS_GROUP in voucher.groups):
-            raise FrameRejected("role", "only a voter reports retirements, and it stores nothing else")
+        if is_from_voter(header) != (VOTERS_GROUP in voucher.groups):
+            raise FrameRejected("role", "only a voter signs such a report, and it stores nothing else")
         response = await self._vouchers.open(
             OpenVoucher(route.address, voucher.raw, payloads), frame.entry.time_ns
         )
@@ -84,7 +84,7 @@ class SiteFrames:
             voucher.address,
             frame.data,
             voucher.producer,
-            "none" if is_retirement(header) else route.secrecy,
+            "none" if is_from_voter(header) else route.secrecy,
             payloads=payloads,
             key_of=partial(voucher.key_of, response.keys),
             form="d" if payloads else "m",

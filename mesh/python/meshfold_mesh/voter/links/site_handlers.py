@@ -18,6 +18,7 @@ from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.enrolment.link_grants import carries, selects
+from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.limits import SITE_VOTER_CHANGES
@@ -58,8 +59,15 @@ class SiteHandlers:
     """Serves the queries about vouchers on the leading voter."""
 
     def __init__(
-        self, clock: HybridClock, book: GrantStore, audit: AuditLog, control: Control, budgets: Budgets
+        self,
+        clock: HybridClock,
+        book: GrantStore,
+        audit: AuditLog,
+        control: Control,
+        budgets: Budgets,
+        known_voters: KnownVoters,
     ) -> None:
+        self._known_voters = known_voters
         self._voter_changes = budgets.create(SITE_VOTER_CHANGES)
         self._changing = asyncio.Lock()
         self._clock = clock
@@ -76,7 +84,7 @@ class SiteHandlers:
         try:
             if is_mirror(address.text):
                 enrol_keys = self._control.enrol_keys.all()
-                voucher = self._checked(query.voucher, address).forward(
+                voucher = self.checked(query.voucher, address).forward(
                     enrol_keys, address, self._registry.voters_pub(recipient)
                 )
             else:
@@ -128,6 +136,12 @@ class SiteHandlers:
         fingerprint = self._control.authority.issuer.trust.fingerprint
         names = (membership.group for membership in (record.memberships if record else ()))
         joined = {group_id(fingerprint, name): name for name in names}
+        groups = {joined[group]: is_member for group, is_member in query.groups if group in joined}
+        if is_voter:
+            # The other groups name a route statement, which a former voter could have signed just now.
+            groups = (
+                dict(query.groups) if query.producer in self._known_voters.by_tag else {VOTERS_GROUP: True}
+            )
         return Voucher.write(
             self._control.authority.issuer,
             None if is_voter else store.tree,
@@ -138,9 +152,7 @@ class SiteHandlers:
             voters_pub=self._registry.voters_pub(recipient),
             mirror=mirror_of(address, recipient.our_name).addr,
             description=description_of(query.schema_id, route.schemas),
-            groups={VOTERS_GROUP: True}
-            if is_voter
-            else {joined[group]: is_member for group, is_member in query.groups if group in joined},
+            groups=groups,
             membership=writer.membership,
         )
 
@@ -162,7 +174,7 @@ class SiteHandlers:
                 route=mirror.short,
             )
         try:
-            voucher = self._checked(query.voucher, mirror)
+            voucher = self.checked(query.voucher, mirror)
             keys = voucher.open(self._control.enrol_keys.all(), mirror)
         except FrameRejected as error:
             return VoucherKeys(refused=error.reason)
@@ -194,7 +206,7 @@ class SiteHandlers:
         site = self._registry.site(name)
         return pinned if site is None else {*pinned, site.card.fingerprint, *site.earlier_fingerprints}
 
-    def _checked(self, raw: bytes, mirror: Address) -> Voucher:
+    def checked(self, raw: bytes, mirror: Address) -> Voucher:
         """Parse a voucher, and check that the mirror's site has signed it.
 
         This prevents a link from passing one site off as another, and a site from claiming another's node.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -115,6 +115,7 @@ class ConsumerRecords:
 
     :param fingerprint: that of the mesh
     :param require: returns the address of a route if a member may take an action on it, and raises otherwise
+    :param store_statement: see `StreamMonitor.store_statement`
     """
 
     def __init__(
@@ -131,6 +132,7 @@ class ConsumerRecords:
         stored: StoredRoutes,
         catalog: StoreCatalog,
         supersessions: SupersessionRecords,
+        store_statement: Callable[[str], Awaitable[None]],
         request_work: RequestWork,
     ) -> None:
         self._fingerprint = fingerprint
@@ -143,6 +145,7 @@ class ConsumerRecords:
         self._stored = stored
         self._catalog = catalog
         self._supersessions = supersessions
+        self._store_statement = store_statement
         self._request_work = request_work
         self._changing_commands = asyncio.Lock()
         handlers.serve(CONSUMER_REGISTER, self._register)
@@ -268,8 +271,22 @@ class ConsumerRecords:
         }
         states[record.producer + record.state_ids[-1]] = Supersession(recomputed_ns=since_ns)
         for tag in record.progress.outputs:
-            if (address := self._catalog.by_tag.get(tag)) is not None:
-                await self._supersessions.add(address.text, states)
+            address = self._catalog.by_tag.get(tag)
+            if address and address.site is None and await self._supersessions.add(address.text, states):
+                await self._store_statement(address.text)
+
+    async def readers_of(self, address: Address) -> list[TaskRecord]:
+        """Return the tasks that supersessions on a route concern.
+
+        It raises the errors of `ControlLog.get`.
+        """
+        return [
+            record
+            for record in map(TASK_RECORD.decode, (await self._values("")).values())
+            if not record.is_removed
+            and (record.kind == "pipeline" or record.progress.limitation is None)
+            and any(parse_address(route).covers(address) for route in record.routes)
+        ]
 
     async def _topology(self, sender: Identity) -> ConsumerTopology:
         values = await self._values("")

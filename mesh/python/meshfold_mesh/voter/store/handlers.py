@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -27,8 +27,8 @@ from meshfold_mesh.member.enrolment.link_grants import carried, carries
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Empty
-from meshfold_mesh.protocol.consumers import ListedTask
+from meshfold_mesh.protocol.call import NOTHING, Call, Empty
+from meshfold_mesh.protocol.consumers import CONSUMER_SYNC, ListedTask, SyncTask
 from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, SITES_MAX, LocatedRoute, LocateRoute
 from meshfold_mesh.protocol.purge import (
@@ -39,6 +39,7 @@ from meshfold_mesh.protocol.purge import (
     TombstoneQuery,
     TombstoneResponse,
 )
+from meshfold_mesh.protocol.route_statements import RouteStatement
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_CHECK,
@@ -54,6 +55,7 @@ from meshfold_mesh.protocol.store import (
     DURABLE_STATE,
     DURABLE_STORE,
     DURABLE_TRIM,
+    DURABLE_WRITER_ADDED,
     WRITERS_TOLD_MAX,
     CheckResponse,
     CheckStream,
@@ -90,7 +92,7 @@ from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
 from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
 from meshfold_mesh.voter.store.declaration_handlers import DeclarationHandlers
-from meshfold_mesh.voter.store.expired_writers import ExpiredWriters
+from meshfold_mesh.voter.store.expired_writers import ExpiredWriters, record_offline_writers
 from meshfold_mesh.voter.store.group_members import GroupMembers
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
@@ -102,6 +104,7 @@ from meshfold_mesh.voter.store.retirements import RetirementWriter
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.schemas import description_of, has_room_for
 from meshfold_mesh.voter.store.scrubber import Scrubber
+from meshfold_mesh.voter.store.statement_writer import StatementWriter
 from meshfold_mesh.voter.store.store_catalog import (
     ROUTE_RECORD,
     WRITER_RECORD,
@@ -112,6 +115,7 @@ from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
 from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_mesh.voter.store.voter_entries import VoterEntries
 from meshfold_security import Identity
 from meshfold_security.capability import matches
 from meshfold_security.leadership import check_leadership
@@ -135,7 +139,7 @@ SUBJECTS_MAX: Final = 1024
 class StoreHandlers:
     """The durable routes on one voter.
 
-    :param notify: sends `DURABLE_WRITER_ADDED` to the member with a tag, without waiting
+    :param notify: sends a request to the member with a tag, without waiting
     """
 
     def __init__(
@@ -147,7 +151,7 @@ class StoreHandlers:
         connection: BrokerConnection,
         diagnostics: Diagnostics,
         handlers: Handlers,
-        notify: Callable[[bytes], object],
+        notify: Callable[[bytes, Call[Any, Any], object], object],
         log: RaftLog,
         rules: RulesLog,
     ) -> None:
@@ -160,17 +164,15 @@ class StoreHandlers:
         self._quotas = RecordQuotas(log, rules, me.budgets)
         self._request_work = RequestWork(me, trust)
         self._declaring = FairSemaphore(DECLARING_MAX, slots_per_party=2)
+        writers = ExpiredWriters(trust, self._catalog)
         self._stored = StoredRoutes(
-            self._catalog,
-            self._usage,
-            self._counted_seq,
-            self._request_work,
-            ExpiredWriters(trust, self._catalog),
+            self._catalog, self._usage, self._counted_seq, self._request_work, writers
         )
         self._supersessions = SupersessionRecords(log, self._stored.expired_ns)
         self._stream = StoreStream(me, connection)
         self.backlog_times = BacklogTimes(self._catalog, self._stream, self._stored)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
+        entries = VoterEntries(me, trust, sealing, self._catalog, self._stream)
         self._monitor = StreamMonitor(
             me=me,
             trust=trust,
@@ -179,7 +181,8 @@ class StoreHandlers:
             catalog=self._catalog,
             stream=self._stream,
             revocations=self._revocations,
-            retirements=RetirementWriter(me, trust, sealing, self._catalog, self._stream, self._revocations),
+            retirements=RetirementWriter(me, trust, self._catalog, entries, self._revocations),
+            statements=StatementWriter(me, self._catalog, self._supersessions, writers, entries),
         )
         self.losses = StoreLosses(self._catalog, self._monitor, self._usage)
         self._scrubber = Scrubber(me, connection, diagnostics.problems, self._monitor, self._stream)
@@ -236,12 +239,30 @@ class StoreHandlers:
             stored=self._stored,
             catalog=self._catalog,
             supersessions=self._supersessions,
+            store_statement=self._monitor.store_statement,
             request_work=self._request_work,
         )
 
     async def tasks(self) -> list[ListedTask]:
         """See `ConsumerRecords.all`."""
         return await self._tasks.all()
+
+    async def record_statement(self, mirror: Address, statement: RouteStatement, hlc: int) -> None:
+        """Record a verified statement of another site, and tell the tasks that its supersessions concern.
+
+        :param hlc: its timestamp
+        :raises WiringError: if the mirror is not declared
+        :raises TooLarge: see `SupersessionRecords.add_of_site`
+        """
+        async with self._monitor.checked(mirror.text) as ledger:
+            if mirror.text not in ledger.routes:
+                raise WiringError(f"{mirror.short} has no declaration", item=mirror.short)
+            now_ns = self._me.clock.now_ms() * 10**6
+            if record_offline_writers(ledger.usage(mirror.text), statement.writers, hlc, now_ns):
+                await ledger.save_usage(mirror.text)
+            has_changed = await self._supersessions.add_of_site(mirror, statement.supersessions)
+        for task in await self._tasks.readers_of(mirror) if has_changed else ():
+            self._notify(bytes.fromhex(task.node_id), CONSUMER_SYNC, SyncTask(task.name, task.task))
 
     def changelogs(self) -> list[str]:
         """Return the addresses of the changelogs of all tasks that consumers have.
@@ -342,7 +363,7 @@ class StoreHandlers:
                 await ledger.add_appender(text, sender.tag)
             ledger.begin_refill(text)
             if len(earlier) == 1 and earlier != [sender.tag.hex()]:
-                self._notify(bytes.fromhex(earlier[0]))
+                self._notify(bytes.fromhex(earlier[0]), DURABLE_WRITER_ADDED, NOTHING)
             return msgspec.structs.replace(
                 ledger.declared(text, sender.tag),
                 schema_id=query.large_schema_id or identity_of(parse_description(query.description)),

@@ -17,7 +17,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import LABEL_HEADER, PROGRESS_SCHEMA, REFILL_HEADER, EntryLabel, ticket_for
+from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, VOTER_SCHEMA_TAG, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -173,13 +173,17 @@ class Ledger:
             self.head.stream, self.head.generation, ticket_for(self.routes[address].secret, writer)
         )
 
+    async def save_usage(self, address: str) -> None:
+        """Save a change to the usage of a route at once. It raises the errors of `StoreCatalog`."""
+        self._usages.unsaved.add(address)
+        await self._catalog.put_usage(address, self.usage(address))
+
     async def add_appender(self, address: str, writer: bytes) -> None:
         """Record that a writer uses `Node.append`. It raises the errors of `StoreCatalog`."""
         usage = self.usage(address)
         if writer not in usage.appenders:
             usage.appenders.append(writer)
-            self._usages.unsaved.add(address)
-            await self._catalog.put_usage(address, usage)
+            await self.save_usage(address)
 
     def last_run(self, address: str, writer: bytes) -> int:
         """The highest run in the labels that a writer has used on a route."""
@@ -211,7 +215,7 @@ class Ledger:
         parsed, entries_subject = self._addresses[address]
         if kind == "s" and message.subject != entries_subject:
             return False
-        if kind == "s" and self._is_retirement(label):
+        if kind == "s" and self._is_from_voter(label):
             return self._add(address, kind, message, label)
         return await self._count_of_writer(parsed, kind, message, label)
 
@@ -240,9 +244,9 @@ class Ledger:
         self._held.hold(key, message, label, self._place())
         return True
 
-    def _is_retirement(self, label: EntryLabel) -> bool:
+    def _is_from_voter(self, label: EntryLabel) -> bool:
         """Whether an entry is a voter's report, and not from an outbox. It needs no attestation or quota."""
-        is_report = label.rows is None and not label.events and PROGRESS_SCHEMA.startswith(label.schema_tag)
+        is_report = label.rows is None and not label.events and label.schema_tag == VOTER_SCHEMA_TAG
         return is_report and label.writer in self.attester.signers
 
     def _has_room(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
@@ -277,7 +281,8 @@ class Ledger:
         self._usages.add_subject(address, message.subject, message.seq)
         if message.seq < usage.floor_seq:
             return True
-        sender = kind.encode() + label.writer
+        is_from_voter = kind == "s" and self._is_from_voter(label)
+        sender = (b"v" if is_from_voter else kind.encode()) + label.writer
         previous = usage.labels.get(sender, (0, 0))
         if (label.run, label.number) <= previous:
             return False
@@ -290,10 +295,12 @@ class Ledger:
         retention = self.routes[address].retention
         events = label.events if kind == "s" else None
         payer = _attested_writer(message, label) if kind == "sc" else label.writer
-        if kind == "s" and self._is_retirement(label):
-            payer = next(reversed(usage.retired), payer)
+        if is_from_voter:
+            payer = next(reversed(usage.retired or usage.last_entries), payer)
         elif kind == "s":
             usage.last_entries[label.writer] = message.stream_offset
+            if events and not message.is_refilled:
+                usage.events_ns[label.writer] = message.time_ns
         self._usages.add(address, payer, message.stream_offset, _size_of(message) + more_bytes, events)
         if kind == "s" and label.rows is not None:
             usage.record_rows(label.writer, label.rows, is_latest=self.routes[address].delivery == "latest")

@@ -11,19 +11,17 @@ import asyncio
 from typing import Final
 
 from meshfold_core.model.address import Address
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, RETIREMENT_SEQ, EntryHeader, pack
-from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.log.entry import RETIREMENT_SEQ
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.retirements import RETIRED_MAX, RETIREMENTS, WHOLE_SITE, Retirements
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
-from meshfold_mesh.voter.store.stream import CALL_S, StoreStream
+from meshfold_mesh.voter.store.voter_entries import VoterEntries
 from meshfold_security import Identity
-from meshfold_security.stored import stored_address
 
-__all__ = ("RetirementWriter",)
+__all__ = ("DAY_MS", "ROUTES_MAX", "RetirementWriter")
 
 #: The first entry follows the retirement by this long, because the writer has to learn of that first.
 GRACE_MS: Final = 3000
@@ -42,16 +40,14 @@ class RetirementWriter:
         self,
         me: ThisNode,
         trust: MeshTrust,
-        sealing: Sealing,
         catalog: StoreCatalog,
-        stream: StoreStream,
+        entries: VoterEntries,
         revocations: RevocationTimes,
     ) -> None:
         self._me = me
         self._trust = trust
-        self._sealing = sealing
         self._catalog = catalog
-        self._stream = stream
+        self._entries = entries
         self._revocations = revocations
         #: the ledger and the revocations for which the writers were last checked
         self._checked: object = None
@@ -63,7 +59,7 @@ class RetirementWriter:
         self._checked = None
 
     async def store_due(self, ledger: Ledger) -> None:
-        """Store the entries that are due. It raises the errors of `StoreStream` and `StoreCatalog`."""
+        """Store the entries that are due. It raises the errors of `VoterEntries.store`."""
         if self._checked != (
             current := (ledger.term, ledger.head.generation, self._trust.book.policy.revoked)
         ):
@@ -99,25 +95,10 @@ class RetirementWriter:
 
     async def _store(self, ledger: Ledger, address: str, now_ms: int) -> int:
         """Store an entry for the writers that are due. Return when the next one is."""
-        me = self._me
         retired = ledger.usage(address).retired
         if tags := [tag for tag, due_ms in _schedule(retired).items() if due_ms <= now_ms][:RETIRED_MAX]:
-            await self._catalog.put_voter(me.identity)
             content = RETIREMENTS.encode(Retirements({tag: retired[tag][0] * 10**6 for tag in tags}))
-            frame = self._sealing.sealer.events(
-                stored_address(Address.parse(address)),
-                schema_id=PROGRESS_SCHEMA,
-                first_seq=RETIREMENT_SEQ,
-                count=0,
-                meta=EntryHeader().wrap(content),
-                payload=b"",
-                hlc=me.clock.stamp(),
-                policy_epoch=self._trust.policy_epoch,
-                secrecy="none",
-            )
-            subject = self._stream.entries_subject(address)
-            declared = ledger.declared(address, me.identity.tag)
-            await self._stream.jetstream.store(subject, pack([frame.whole()]), 0, declared, CALL_S)
+            await self._entries.store(ledger, address, RETIREMENT_SEQ, content)
             # The usage is saved when the entry has been counted.
             retired |= {tag: (retired[tag][0], now_ms) for tag in tags}
         return min(_schedule(retired).values(), default=_NEVER)

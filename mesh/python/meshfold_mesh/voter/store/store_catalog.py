@@ -10,7 +10,7 @@
 | `superseded/ADDRESS` | see `SupersessionRecords` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `signer/KEY` | a voter that has signed attestations |
-| `voter/TAG` | a voter that has stored retirements |
+| `voter/TAG` | a voter that has stored entries of its own |
 | `revoked/ITEM` | when a link of a grant or a key was revoked |
 """
 
@@ -375,7 +375,7 @@ class StoreCatalog:
         return set(self._all("signer/", _SIGNER).values())
 
     def voter(self, tag: bytes) -> Writer | None:
-        """A current or former voter that has stored retirements."""
+        """A current or former voter that has stored entries of its own."""
         return self._get(f"voter/{tag.hex()}", WRITER_RECORD)
 
     def is_expected(self, tag: bytes) -> bool:
@@ -463,7 +463,7 @@ class StoreCatalog:
         await self._put(f"signer/{node_pub.hex()}", _SIGNER.encode(node_pub))
 
     async def put_voter(self, voter: Identity) -> None:
-        """Save that a voter stores retirements."""
+        """Save that a voter stores entries of its own."""
         await self._put(f"voter/{voter.tag.hex()}", WRITER_RECORD.encode(Writer(voter.raw, [])))
 
     async def remove(self, address: str) -> None:

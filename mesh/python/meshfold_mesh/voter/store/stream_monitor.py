@@ -27,6 +27,7 @@ from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.retirements import RetirementWriter
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.statement_writer import StatementWriter
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
 
@@ -67,9 +68,11 @@ class StreamMonitor:
         stream: StoreStream,
         revocations: RevocationTimes,
         retirements: RetirementWriter,
+        statements: StatementWriter,
     ) -> None:
         self._me = me
         self._retirements = retirements
+        self._statements = statements
         self._trust = trust
         self._connection = connection
         self._diagnostics = diagnostics
@@ -157,6 +160,13 @@ class StreamMonitor:
             self._ledger = ledger
             self._opened.set()
             yield ledger
+
+    async def store_statement(self, address: str) -> None:
+        """Store the statement of a route if it has changed. After an error, a later round does that."""
+        with contextlib.suppress(MeshfoldError):
+            async with self._lock:
+                if (ledger := self.current) is not None:
+                    await self._statements.store_now(ledger, address)
 
     async def remove_route(self, address: str) -> None:
         """Remove the messages of a route, and then its records. Raises the same errors as `checked`."""
@@ -279,6 +289,7 @@ class StreamMonitor:
                     self.is_save_due = False
                     await ledger.save()
                 await self._retirements.store_due(ledger)
+                await self._statements.store_due(ledger)
             self._diagnostics.problems.clear(PROBLEM)
         except MeshfoldError as error:
             # Keep counting, because in a full store that finds what can be removed.

@@ -6,17 +6,17 @@ record small.
 
 from __future__ import annotations
 
-from typing import Final, get_args
+from typing import Final, NamedTuple, get_args
 
 import msgspec
 
 from meshfold_mesh.log.entry import ANY_SCHEMA, EntryRows
 from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.expired_run import ExpiredRun
-from meshfold_mesh.protocol.store import IndexPart, Retention, StreamOffset
+from meshfold_mesh.protocol.store import ExpiredWriter, IndexPart, Retention, StreamOffset
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 
-__all__ = ("RouteUsage",)
+__all__ = ("RouteUsage", "StoredStatement")
 
 #: Spans into which each limit is divided.
 PARTS: Final = 32
@@ -44,6 +44,14 @@ class _Span(msgspec.Struct, array_like=True):
     closed: bool = False
     #: whether it was counted under a larger size limit, so that it may fill most of the current one
     coarse: bool = False
+
+
+class StoredStatement(NamedTuple):
+    """The last route statement that a voter has stored."""
+
+    digest: bytes
+    seq: int
+    stored_ms: int
 
 
 class RouteUsage(msgspec.Struct):
@@ -102,6 +110,13 @@ class RouteUsage(msgspec.Struct):
     compacted: StreamOffset = StreamOffset()
     #: no latest value needs a key of earlier epochs; the next generation begins with it
     snapshot_epochs: tuple[int, ...] = ()
+    #: by writer: when its last events were stored for the first time, even if they have expired or are lost
+    events_ns: dict[bytes, int] = {}
+    statement: StoredStatement | None = None
+    #: For a mirror: the offline writers that the newest statement of its site names, each with the time since
+    #: which it is named; and the timestamp of that statement.
+    offline_writers: list[tuple[ExpiredWriter, int]] = []
+    offline_writers_hlc: int = 0
 
     @property
     def lacks_expected(self) -> bool:
@@ -123,6 +138,9 @@ class RouteUsage(msgspec.Struct):
             last_entries={tag: last for tag, last in self.last_entries.items() if tag not in self.extents},
             retired={tag: (retired_ms, 0) for tag, (retired_ms, _) in self.retired.items()},
             expired_ns=self.expired_ns,
+            events_ns=self.events_ns,
+            offline_writers=self.offline_writers,
+            offline_writers_hlc=self.offline_writers_hlc,
             expected_events=max(self.events, self.expected_events - self.expired_events),
         )
 

@@ -1,0 +1,146 @@
+"""The ends of origins, and the gaps that no later frame reveals, cross a link."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.log.test_gaps import COPIES, remove_outboxes, summing, sums, wait_for_sums
+from mesh.tests.log.test_retirements import store_report
+from mesh.tests.support.store_faults import disk_of
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.log.entry import WITH_GAPS_SEQ
+from meshfold_native import Gap, Report
+
+pytestmark = pytest.mark.slow
+
+COPY = COPIES.at_site("local")
+
+
+async def linked_centre(mesh: SimulatedMesh, options: str = "") -> SimulatedMesh:
+    centre = await mesh.add_site("centre")
+    await mesh.link(centre, routes=[COPIES.text], options=options)
+    return centre
+
+
+async def begin_hour(mesh: SimulatedMesh) -> None:
+    await mesh.skip(3660 - time.time() % 3600)
+    await mesh.advance(10)
+
+
+async def pass_minutes(mesh: SimulatedMesh, minutes: int) -> None:
+    await mesh.skip(60 * minutes)
+    await mesh.advance(40)
+
+
+async def test_windows_continue_as_at_home_after_a_node_is_replaced(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    centre = await linked_centre(mesh)
+    near, truck = await mesh.start(summing(COPIES), "truck-1")
+    far = await centre.start(summing(COPY))
+    for litres in (1, 2, 3, 4):
+        if litres == 3:
+            truck = await mesh.replace(truck)
+        await truck.publish(COPIES, litres, key="diesel")
+        await mesh.advance(10)
+    at_home = await wait_for_sums(mesh, near, 4, None)
+    assert len(at_home) == 4
+    assert await wait_for_sums(mesh, far, 4, None) == at_home
+
+
+@pytest.mark.parametrize("place", ["journal", "store", "nowhere"])
+async def test_the_last_events_of_a_stopped_producer_are_a_gap_if_they_expire_before_they_cross(
+    simulated_mesh: SimulatedMesh, place: str
+) -> None:
+    mesh = simulated_mesh
+    r = COPIES.with_options(retention="10m") if place == "store" else COPIES
+    centre = await linked_centre(mesh, 'retention = "10m"' * (place == "journal"))
+    office = await centre.start(summing(COPY, "1h"))
+    await begin_hour(mesh)
+    truck = await mesh.start("truck-1")
+    await truck.publish(r, 1, until="replicated")
+    await mesh.stop(truck)
+    await mesh.advance(5)
+    with mesh.disconnect("link-1" if place == "store" else "relay"):
+        truck = await mesh.start("truck-1")
+        await truck.publish(r, 2, until="broker")
+        await mesh.stop(truck)
+        await mesh.advance(5)
+        await pass_minutes(mesh, 6)
+        await pass_minutes(mesh, 15)
+    await mesh.advance(60)
+    await mesh.command("node retire truck-1")
+    await pass_minutes(mesh, 60)
+    assert await wait_for_sums(mesh, office, 1, None) == [3 if place == "nowhere" else "tainted"]
+
+
+@pytest.mark.parametrize("fate", ["lost", "crossed before"])
+async def test_appended_events_that_the_store_has_lost_are_a_gap_unless_they_had_crossed(
+    simulated_mesh: SimulatedMesh, fate: str
+) -> None:
+    async def append(node: mf.Node, litres: int) -> None:
+        await node.append(COPIES, [(litres, {})])
+        await mesh.advance(3)
+
+    mesh = simulated_mesh
+    mesh.allow_failures("lost")
+    centre = await linked_centre(mesh)
+    office = await centre.start(summing(COPY, "1h"))
+    await begin_hour(mesh)
+    server = await mesh.start("server")
+    await append(server, 1)
+    await mesh.advance(10)
+    if fate == "lost":
+        await mesh.stop("link-1")
+    (stream,) = disk_of(mesh).streams.values()
+    first_seq = stream.last_seq + 1
+    await append(server, 2)
+    await mesh.stop(server)
+    for seq in range(first_seq, stream.last_seq + 1):
+        stream.remove(seq)
+    remove_outboxes(mesh, "server")
+    await mesh.advance(40)
+    await mesh.restart("link-1")
+    server = await mesh.start("server")
+    await pass_minutes(mesh, 60)
+    await append(server, 4)
+    assert (await wait_for_sums(mesh, office, 1, None))[0] == ("tainted" if fate == "lost" else 3)
+
+
+async def test_a_new_consumer_waits_for_an_offline_producer_whose_entries_have_expired(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    r = COPIES.with_options(retention="30d")
+    centre = await linked_centre(mesh)
+    truck, other = await mesh.start("truck-1", "truck-2")
+    await begin_hour(mesh)
+    await truck.publish(r, 1, until="replicated")
+    await other.publish(r, 0)
+    await centre.command(f"route retention {COPY.text} --for 30m --yes")
+    with mesh.disconnect("truck-1"):
+        await pass_minutes(mesh, 6)
+        await begin_hour(mesh)
+        await truck.publish(r, 2)
+        await other.publish(r, 4, until="replicated")
+        await pass_minutes(mesh, 12)
+        office = await centre.start(summing(COPY, "10m"))
+        await mesh.advance(10)
+        assert await sums(office, None) == []
+    assert await wait_for_sums(mesh, office, 1, None) == [6]
+
+
+async def test_the_history_of_another_site_has_the_gaps_that_a_producer_has_reported(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    centre = await linked_centre(mesh)
+    truck = await mesh.start("truck-1")
+    office = await centre.start("office")
+    await truck.publish(COPIES, 1, until="replicated")
+    await mesh.advance(5)
+    await store_report(truck, COPIES, WITH_GAPS_SEQ, Report().gap(Gap("source", 1, time.time_ns())).encode())
+    await mesh.advance(5)
+    assert [gap.reason for gap in (await office.history(COPY)).gaps] == ["source"]
