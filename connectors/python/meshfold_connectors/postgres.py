@@ -291,7 +291,7 @@ class Postgres:
             raise await self._classify(error, rows) from None
         self._has_passed_trial = False
 
-    async def delete(self, id_pattern: str, since_ns: int) -> int | None:
+    async def delete(self, id_pattern: str, since_ns: int, device: str | None) -> int | None:
         """See `DeletesEvents.delete`."""
         connection = self._connection
         time = quoted(self._layout.time)
@@ -304,10 +304,12 @@ class Postgres:
                     since,
                 )
                 await connection.execute(
-                    f"DELETE FROM {self._table} WHERE {time} BETWEEN $1 AND $2 AND {quoted(self._id)} ~ $3",
+                    f"DELETE FROM {self._table} WHERE {time} BETWEEN $1 AND $2 AND {quoted(self._id)} ~ $3"
+                    f" AND ($4::text IS NULL OR strpos({quoted(self._layout.device)} || '/', $4 || '/') = 1)",
                     since,
                     until or datetime.max.replace(tzinfo=UTC),
                     id_pattern,
+                    device,
                 )
                 last_row = await self._replace_last_row()
         except asyncpg.InsufficientPrivilegeError as error:

@@ -7,7 +7,7 @@ import time
 import pytest
 
 import meshfold as mf
-from mesh.tests.log.test_gaps import COPIES, remove_outboxes, summing, sums, wait_for_sums
+from mesh.tests.log.test_gaps import COPIES, SUMS, remove_outboxes, summing, sums, wait_for_sums
 from mesh.tests.log.test_retirements import store_report
 from mesh.tests.support.store_faults import disk_of
 from meshfold.testing import SimulatedMesh
@@ -50,6 +50,7 @@ async def test_windows_continue_as_at_home_after_a_node_is_replaced(simulated_me
     assert await wait_for_sums(mesh, far, 4, None) == at_home
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("place", ["journal", "store", "nowhere"])
 async def test_the_last_events_of_a_stopped_producer_are_a_gap_if_they_expire_before_they_cross(
     simulated_mesh: SimulatedMesh, place: str
@@ -63,19 +64,23 @@ async def test_the_last_events_of_a_stopped_producer_are_a_gap_if_they_expire_be
     await truck.publish(r, 1, until="replicated")
     await mesh.stop(truck)
     await mesh.advance(5)
-    with mesh.disconnect("link-1" if place == "store" else "relay"):
-        truck = await mesh.start("truck-1")
-        await truck.publish(r, 2, until="broker")
-        await mesh.stop(truck)
-        await mesh.advance(5)
-        await pass_minutes(mesh, 6)
-        await pass_minutes(mesh, 15)
-    await mesh.advance(60)
+    stopped = mesh if place == "store" else centre
+    await stopped.stop("link-1")
+    truck = await mesh.start("truck-1")
+    await truck.publish(r, 2, until="broker")
+    await mesh.stop(truck)
+    await mesh.advance(5)
+    await pass_minutes(mesh, 6)
+    await pass_minutes(mesh, 15)
+    await stopped.start("link-1")
+    await mesh.advance(30)
+    # The retirement only advances the time of storage, because the producer has stopped cleanly.
     await mesh.command("node retire truck-1")
     await pass_minutes(mesh, 60)
     assert await wait_for_sums(mesh, office, 1, None) == [3 if place == "nowhere" else "tainted"]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("fate", ["lost", "crossed before"])
 async def test_appended_events_that_the_store_has_lost_are_a_gap_unless_they_had_crossed(
     simulated_mesh: SimulatedMesh, fate: str
@@ -126,7 +131,9 @@ async def test_a_new_consumer_waits_for_an_offline_producer_whose_entries_have_e
         await truck.publish(r, 2)
         await other.publish(r, 4, until="replicated")
         await pass_minutes(mesh, 12)
-        office = await centre.start(summing(COPY, "10m"))
+        office = await centre.start("office")
+        fleet = office.pipe(COPY).key_by(lambda _: "fleet")
+        fleet.window(width="10m", aggregate=mf.sum_()).map(int).into(SUMS)
         await mesh.advance(10)
         assert await sums(office, None) == []
     assert await wait_for_sums(mesh, office, 1, None) == [6]

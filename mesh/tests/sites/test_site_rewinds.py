@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -62,10 +63,11 @@ class Ship:
         name: str = "ship",
         *,
         node: str = "edge",
+        voters: Sequence[str] = ("hub",),
         minutes: mf.Route[int] = MINUTES,
         **options: Any,
     ) -> Ship:
-        ship = cls(await centre.add_site(name), minutes)
+        ship = cls(await centre.add_site(name, voters=voters), minutes)
 
         def declare(edge: mf.Node) -> None:
             sums = edge.pipe(LITRES).map(ship.calibrated).window(width="1m", aggregate=mf.sum_())
@@ -191,6 +193,7 @@ async def test_a_link_that_is_added_later_and_a_second_link_carry_the_rewinds(
     await wait_for_values(head, office, ship.copy, AFTER)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("option", ["newest_first", "metadata_first"])
 async def test_no_result_overtakes_the_rewind_after_an_outage(
     simulated_mesh: SimulatedMesh, option: str
@@ -226,6 +229,7 @@ async def test_a_rewind_outlasts_the_loss_of_both_stores_and_of_a_journal(
     await wait_for_values(centre, office, ship.copy, AFTER)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("place", ["journal", "store"])
 async def test_a_rewind_crosses_after_its_entry_has_expired(
     simulated_mesh: SimulatedMesh, place: str
@@ -239,9 +243,11 @@ async def test_a_rewind_crosses_after_its_entry_has_expired(
     await centre.command(f"route retention {ship.copy.text} --for 30d --yes")
     office = await centre.start("office")
     assert await values(office, ship.copy) == BEFORE
-    with centre.disconnect("relay") if place == "journal" else ship.mesh.disconnect("link-1"):
-        await ship.rewind(minute=75)
-        await centre.advance(150)
+    stopped = centre if place == "journal" else ship.mesh
+    await stopped.stop("link-1")
+    await ship.rewind(minute=75)
+    await centre.advance(100)
+    await stopped.start("link-1")
     await wait_for_values(centre, office, ship.copy, [9, 2, 1])
 
 
@@ -288,14 +294,40 @@ async def erasing(office: mf.Node, route: mf.Route[int]) -> RouteStatement:
     return RouteStatement(dict.fromkeys(states, Supersession(superseded_ns=ALL_TIMES)))
 
 
+class Table:
+    """A sink that deletes superseded results."""
+
+    def __init__(self) -> None:
+        self.rows: list[mf.Event[int]] = []
+
+    async def open(self, setup: object) -> None:
+        return
+
+    async def write(self, events: Sequence[mf.Event[int]], offset: bytes) -> None:
+        self.rows += events
+
+    async def delete(self, id_pattern: str, since_ns: int, device: str | None) -> None:
+        self.rows = [
+            row
+            for row in self.rows
+            if not (re.match(id_pattern, row.id) and row.time >= since_ns and device in (None, row.device))
+        ]
+
+    async def close(self) -> None:
+        return
+
+
 async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
     ship = await Ship.start(centre)
     other = await Ship.start(centre, "other")
     for site in (ship, other):
         await site.link(centre)
+    office = await centre.start("office")
+    table = Table()
+    office.sink("table", table, of=MINUTES.at_site("*"))
+    for site in (ship, other):
         await site.rewind()
-    office = await start_office(centre, ship.copy)
     link = centre.node("link-1")
     statement = await erasing(office, ship.copy)
 
@@ -332,7 +364,20 @@ async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: S
 
     await centre.advance(10)
     assert await values(office, ship.copy) == AFTER
-    assert not [problem for problem in (await centre.status()).problems if "superseded" in problem]
+    assert [row.value for row in table.rows if row.site == "ship"] == AFTER
+
+
+async def test_no_voucher_covers_a_statement_of_a_removed_voter(simulated_mesh: SimulatedMesh) -> None:
+    centre = simulated_mesh
+    ship = await Ship.start(centre, voters=("a", "b", "c"))
+    await ship.link(centre)
+    await ship.rewind()
+    frames = {name: await signed(ship.mesh.node(name), MINUTES, RouteStatement()) for name in "abc"}
+    (leader,) = [name for name, frame in frames.items() if await vouched(ship, frame)]
+    await ship.mesh.command(f"voter remove {leader} --key-file {ship.mesh.root_key}")
+    await centre.advance(10)
+    query = RecordStatement(ship.copy.address, await vouched(ship, frames[leader]), frames[leader])
+    assert (await ask(centre.node("link-1"), SITE_STATEMENT, query)).refused == "role"
 
 
 async def test_a_site_cannot_use_up_the_records_of_others(simulated_mesh: SimulatedMesh) -> None:

@@ -276,7 +276,7 @@ class DeletesEvents(Protocol):
     True
     """
 
-    async def delete(self, id_pattern: str, since_ns: int) -> int | None:
+    async def delete(self, id_pattern: str, since_ns: int, device: str | None) -> int | None:
         """Delete written events, or the earliest of them. It is not called during a `write`.
 
         Return the time from which to continue, or None if none is left. The node repeats the call after any
@@ -284,5 +284,7 @@ class DeletesEvents(Protocol):
 
         :param id_pattern: a POSIX regular expression that matches the start of their `Event.id`
         :param since_ns: their earliest event time, in ns since 1970. It can be as low as -2**63
+        :param device: for a route with placeholders, their `Event.device` or its leading names. It must be
+            compared, because another site could name the ids of any events
         """
         ...

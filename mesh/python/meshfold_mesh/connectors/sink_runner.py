@@ -217,12 +217,12 @@ class _SinkConnection:
         task.worked_ms = SystemClock.wall_ns() // 1_000_000
         self._pauses = BACKOFF.delays()
 
-    async def delete(self, sink: DeletesEvents, id_pattern: str, since_ns: int) -> None:
+    async def delete(self, sink: DeletesEvents, id_pattern: str, since_ns: int, device: str | None) -> None:
         """Delete events, and retry until that has succeeded. See `DeletesEvents.delete`."""
         next_ns: int | None = since_ns
         while next_ns is not None:
             try:
-                next_ns = await self._attempt(sink.delete(id_pattern, next_ns), self._task.timeout_s)
+                next_ns = await self._attempt(sink.delete(id_pattern, next_ns, device), self._task.timeout_s)
             except OSError:
                 self.is_blocked = True
                 await self.connect()
@@ -351,7 +351,8 @@ class SinkRunner(HandlerRunner):
                 earlier = applied.records.get(address, {}).get(name, Supersession())
                 if record.superseded_ns < earlier.superseded_ns:
                     pattern = event_id_pattern(name, parse_address(address).home_tag)
-                    await self._connection.delete(sink, pattern, record.superseded_ns)
+                    device = self.definition.route.addr.device_of(parse_address(address))
+                    await self._connection.delete(sink, pattern, record.superseded_ns, device)
         applied.inputs = [self.definition.route.address]
         if (merged := applied.records | records) != applied.records:
             applied.records = merged
