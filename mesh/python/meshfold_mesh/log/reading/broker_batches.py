@@ -378,7 +378,7 @@ class BrokerBatches:
         order = order if order is not None and order.applies_to(route) else None
         # In a mirror, a progress report also says how far the routes of its site are complete.
         is_unwanted = not self.progress and is_progress(frame.data)
-        is_unwanted = is_unwanted and (order is None or is_retirement(Header.parse(frame.data)))
+        is_unwanted = is_unwanted and (order is None or is_from_voter(Header.parse(frame.data)))
         is_unwanted = is_unwanted and not (self.reads_gaps and has_gaps(Header.parse(frame.data)))
         is_unwanted |= is_snapshot(frame.data) and not self.reads_snapshots and await self._has_both(route)
         if is_unwanted or (self._copies and frame.crossing is None and self._is_copy(frame)):
