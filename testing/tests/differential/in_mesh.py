@@ -258,7 +258,7 @@ class _Run:
         tables = [(f"*/meter/{stream}", self._field) for stream in ("doors", "tariffs", "prices")]
         await link_sites(sites, link, _rules(plan), {"events": events, "tables": tables})
 
-        async def office(node: mf.Node, stop: asyncio.Event) -> None:
+        async def original(node: mf.Node, stop: asyncio.Event) -> None:
             bill(node, BILLS, self._input(0, self._field), price_route())
 
         async def copy(node: mf.Node, stop: asyncio.Event) -> None:
@@ -268,7 +268,8 @@ class _Run:
 
         names = [f"worker-{COPY}-{letter}" for letter in ("ab" if plan.consumers[last].failover else "a")]
         self._nodes[COPY] = (far, names)
-        await self._field.start((OFFICE, office))
+        # On the node that publishes the prices, it would read them before the store has given them an order.
+        await self._field.start(OFFICE, ("worker-bills", original))
         for name in names:
             await far.start((name, copy))
 
