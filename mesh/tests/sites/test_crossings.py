@@ -5,13 +5,14 @@ calls, write requests, payloads, revocations and spans.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 
 import pytest
 
 import meshfold as mf
 from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core import Event, WriteBinding
-from meshfold.core.errors import GrantDenied, TransportTimeout
+from meshfold.core.errors import GrantDenied, TransportTimeout, WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log import Retention
 from meshfold_mesh.protocol.links import LINK_REVOKED, ReportRevocations
@@ -59,6 +60,41 @@ async def test_a_call_crosses_with_its_answer_or_its_error_if_the_rules_serve_it
         await office.call(STOP.at_site("edge"), -1)
     with pytest.raises(GrantDenied, match="`serves`"):
         await office.call(RESET.at_site("edge"), 5)
+
+
+async def test_requests_to_a_site_without_a_direct_link_are_rejected_at_once(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    centre = simulated_mesh
+    far = await centre.add_site("far")
+    rules = '[roles.remote]\ncalls = ["press/control/>@*"]\n[nodes]\nremote = ["office"]\n'
+    await far.apply(rules)
+    office = await far.start("office")
+
+    async def assert_rejected(request: Awaitable[object]) -> None:
+        began_s = centre.elapsed_s
+        with pytest.raises(WiringError, match=r"no direct link to edge.*link ls"):
+            await request
+        assert centre.elapsed_s - began_s < 1
+
+    await assert_rejected(office.call(STOP.at_site("edge"), 5))
+    edge = await edge_of(centre, f'serves = ["press/control/>"]\npayloads = ["{PICTURES.address}"]')
+    (row,) = (await centre.command("link ls --json")).json["links"]
+    await centre.link(far, routes=[">@edge"])
+    await far.apply(f'{rules}[links.{centre.name}]\norigins = {{ edge = "{row["fingerprint"]}" }}')
+    events: list[Event[bytes]] = []
+    pictures = mf.route("press/camera/still", bytes, retention="7d")
+    office.graph.observe(pictures.at_site("edge"), events.append)
+    office.read(pictures.at_site("edge"))
+    press = await edge.start("press")
+    path = edge.folder("press") / "picture"
+    path.write_bytes(bytes(1000))
+    press.share(pictures)
+    press.graph.payloads.publish_file(pictures, path)
+    await centre.until(lambda: events)
+    await assert_rejected(office.call(STOP.at_site("edge"), 5))
+    await assert_rejected(office.request(SPEED.request.at_site("edge"), 5))
+    await assert_rejected(office.graph.payloads.aopen(events[0]))
 
 
 @pytest.mark.parametrize("clock", ["-2h", "+2h"])

@@ -980,7 +980,8 @@ class Node:
         :raises EncodeError, SchemaMismatch, DecodeError: if the request or the response does not match its
             schema, on either node
         :raises TooLarge: if the request or the response exceeds 512 KiB
-        :raises WiringError: if the node is not connected, or the timeout is out of range
+        :raises WiringError: if the node is not connected, the timeout is out of range, or the call is
+            addressed to a site to which this one has no direct link
         """
         timeout_s = to_seconds(timeout, "timeout")
         if not 0 < timeout_s <= TIMEOUT_S_MAX:
@@ -1036,8 +1037,8 @@ class Node:
         :raises FrameRejected: with the reason `limit` if the grant's budget is exceeded, with the reason
             `fence` if this node did not win the token, or if the response fails authentication
         :raises ConfigError: if several nodes share the route and `node` is omitted
-        :raises WiringError: if `r` is not a request route, a token is passed for a route without a fence, or
-            `time` exceeds 64 bits
+        :raises WiringError: if `r` is not a request route, a token is passed for a route without a fence,
+            `time` exceeds 64 bits, or `r` belongs to a site to which this one has no direct link
         """
         timeout = to_seconds(timeout, "timeout")
         client = self._running().clients.writes

@@ -210,7 +210,7 @@ class CallClient:
 
     async def _find_runner(self, request: _Request, site: str) -> None:
         try:
-            request.runner = await self._link_runner.find()
+            request.runner = await self._link_runner.find(site)
             request.obstacle = f"{site} is offline, or no node there serves it"
         except TransportTimeout as error:
             request.obstacle = error.what

@@ -197,7 +197,7 @@ class WriteClient:
             raise WiringError(what, item=r.text)
         self._trust.require(Action.WRITE_REQUEST, r)
         end_s = self._scope.loop.time() + timeout_s
-        runner = await self.link_runner.find()
+        runner = await self.link_runner.find(r.addr.site or "")
         left_s = max(0.0, end_s - self._scope.loop.time())
         request = SiteWrite(
             address=r.address,

@@ -8,7 +8,7 @@ these values in plaintext.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
@@ -26,6 +26,7 @@ from meshfold_mesh.protocol.limits import OPEN_REQUESTS
 from meshfold_mesh.protocol.link_table import covers_for_site
 from meshfold_mesh.protocol.links import SITE_PAYLOAD, SITE_WRITE, SiteChunk, SiteWrite, SiteWritten
 from meshfold_mesh.protocol.live import ChunkPart
+from meshfold_mesh.rpc.link_runner import no_direct_link
 from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.parts import LinkParts
@@ -51,12 +52,16 @@ class CrossingCalls:
     """Serves the members of this mesh as soon as it is created.
 
     :param links: a live mapping from site name to link
+    :param lacks_link: returns whether this mesh is known to have no link to a site
     """
 
-    def __init__(self, parts: LinkParts, links: Mapping[str, SiteLink]) -> None:
+    def __init__(
+        self, parts: LinkParts, links: Mapping[str, SiteLink], lacks_link: Callable[[str], bool]
+    ) -> None:
         self._parts = parts
         self._clock = parts.me.clock
         self._links = links
+        self._lacks_link = lacks_link
         self._slots: WeakValueDictionary[str | bytes, FairSemaphore] = WeakValueDictionary()
         parts.responder.serve(INVOKE, self._pass_call)
         parts.responder.serve(SITE_WRITE, self._pass_write)
@@ -69,9 +74,12 @@ class CrossingCalls:
         link.exchange.serve(_PAYLOAD, partial(self._fetch, link))
 
     def _link_to(self, address: Address) -> SiteLink:
-        link = self._links.get(address.site or "")
+        site = address.site or ""
+        link = self._links.get(site)
         if link is None:
-            what = f"{self._parts.me.name} runs no link to {address.site}"
+            if self._lacks_link(site):
+                raise no_direct_link(site)
+            what = f"{self._parts.me.name} runs no link to {site}"
             raise TransportTimeout(
                 what, fix="see `meshfold link ls`", subject=address.short, may_have_run=False
             )

@@ -71,7 +71,7 @@ class LinkServer:
         scope.defer(self._resign)
         self._fleet = LinkFleet(parts, scope.child("fleet"), access, self._on_start, self._ask_now.set)
         links = self._fleet.links
-        self._calls = CrossingCalls(parts, links)
+        self._calls = CrossingCalls(parts, links, self._lacks_link)
         self._queries = SiteQueries(parts, node, links)
         self._levels = SiteLevels(parts)
         self._revocations = CrossingRevocations(parts)
@@ -86,6 +86,9 @@ class LinkServer:
             quiet=TRANSIENT,
         )
         scope.every("leading", RETRY_S / 4, self._lead, problem="this node cannot run the links")
+
+    def _lacks_link(self, site: str) -> bool:
+        return self._plan is not NO_PLAN and all(linked.name != site for linked in self._plan.sites)
 
     def _on_start(self, link: SiteLink) -> None:
         self._calls.serve(link)

@@ -178,10 +178,11 @@ class PayloadClient:
         return part
 
     async def _request(self, location: PayloadLocation, query: ChunkQuery, timeout_s: float) -> ChunkPart:
-        if location.route.addr.site is None:
+        if (site := location.route.addr.site) is None:
             return await self.ask_producer(location.producer, query, timeout_s)
         request = SiteChunk(query, location.producer, min(timeout_s, TIMEOUT_S_MAX))
-        return await self._requester.ask(await self._link_runner.find(), SITE_PAYLOAD, request, timeout_s + 1)
+        runner = await self._link_runner.find(site)
+        return await self._requester.ask(runner, SITE_PAYLOAD, request, timeout_s + 1)
 
     async def ask_producer(self, producer: bytes, query: ChunkQuery, timeout_s: float) -> ChunkPart:
         """Send one request to a node of this mesh. It raises the errors of `Requester.ask`."""
