@@ -175,7 +175,7 @@ async def test_a_rewind_waits_for_an_offline_site_whose_events_have_expired(
     mesh = simulated_mesh
     centre = await mesh.add_site("centre")
     first, second = await mesh.start("truck-1", "truck-2")
-    await mesh.link(centre, routes=["*/engine/fuel"], options='retention = "1h"')
+    await mesh.link(centre, routes=["*/engine/fuel"], options='copy_retention = "1h"')
     office = await centre.start("office")
     fleet = office.pipe(FUEL.at_site("local")).key_by(lambda _: "fleet")
     fleet.window(width="4s", aggregate=mf.sum_()).into(TOTALS, name="total")

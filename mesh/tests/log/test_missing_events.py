@@ -200,7 +200,7 @@ async def test_a_reader_at_another_site_counts_the_events_of_an_expired_run(
     mesh = simulated_mesh
     centre = await mesh.add_site("centre")
     await mesh.start("edge")
-    await mesh.link(centre, routes=["edge/>"], options='retention = "1h"')
+    await mesh.link(centre, routes=["edge/>"], options='copy_retention = "1h"')
     mirror = COUNTS.at_site("local")
     events: list[Event[Any]] = []
     shared = await run_producer(mesh, [0])

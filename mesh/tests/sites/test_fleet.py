@@ -104,6 +104,7 @@ def test_a_route_of_another_site_has_an_address_of_its_own() -> None:
         ('budget = "2GB"', "not a budget"),
         ('interval = "1ms"', "at least"),
         ('retention_bytes = "1kB"', "at least 1MiB"),
+        ('copy_retention = "0s"', "not a duration"),
         ('origins = { oslo = "abc" }', "not a fingerprint"),
         ('blind = true\npayloads = ["press/>"]', "blind link"),
     ],

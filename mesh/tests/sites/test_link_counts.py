@@ -21,7 +21,7 @@ SMALL = 'retention_bytes = "1MiB"'
 async def linked(mesh: SimulatedMesh, options: str = "") -> SimulatedMesh:
     centre = await mesh.add_site("centre")
     await mesh.start("edge")
-    await mesh.link(centre, routes=["edge/>"], options=options)
+    await mesh.link(centre, routes=["edge/>"], options=f'copy_retention = "30d"\n{options}')
     await mesh.advance(10)
     return centre
 
@@ -149,6 +149,8 @@ async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     centre = await linked(mesh, SMALL)
     edge = await mesh.restart("edge")
     bridge = edge.share(COUNTS)
+    await mesh.advance(10)
+    await centre.command(f"route retention {COUNTS.text}@local --bytes 1MiB --yes")
     with mesh.disconnect("relay"):
         for number in range(720):
             await store(edge, bridge, [number])
@@ -159,26 +161,6 @@ async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     events = collect(reader, COUNTS.at_site(mesh.name))
     reader.read(COUNTS.at_site(mesh.name), since="first")
     await mesh.until(lambda: values(events) == list(range(720)))
-
-
-@pytest.mark.slow
-async def test_both_ends_show_the_shorter_time_that_the_space_allows(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    centre = await linked(mesh, SMALL)
-    edge = await mesh.restart("edge")
-    bridge = edge.share(PICTURES)
-    for _ in range(30):
-        await store(edge, bridge, [os.urandom(100_000)])
-        await mesh.advance(3)
-    await mesh.advance(60)
-    reader = await centre.start("reader")
-    events = collect(reader, PICTURES.at_site(mesh.name))
-    reader.read(PICTURES.at_site(mesh.name), since="first")
-    await mesh.advance(5)
-    assert 0 < len(events) < 30
-    for site in (mesh, centre):
-        assert await verdict_of(site) == (1, "shortened", 30, len(events))
-        assert 3 * len(events) - 10 < (await row_of(site))["kept_s"] < 3 * len(events) + 25
 
 
 @pytest.mark.slow

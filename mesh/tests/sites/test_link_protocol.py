@@ -22,6 +22,7 @@ from meshfold_mesh.sites.messages import (
     BundleTrailer,
     ChannelOffset,
     ChannelReceipt,
+    CompactRetention,
     Message,
     Offer,
     Signed,
@@ -192,6 +193,24 @@ def test_no_other_key_replaces_the_other_end() -> None:
         sim.ends = ends
         assert not thief.stored and sim.a.journal.totals.rejected["member"]
         sim.settle()
+
+
+@pytest.mark.parametrize(
+    "retention",
+    [
+        CompactRetention(0),
+        CompactRetention(float("nan")),
+        CompactRetention(1, 2**60),
+        CompactRetention(events=0),
+    ],
+)
+def test_an_offer_with_an_impossible_retention_is_rejected(retention: CompactRetention) -> None:
+    with closing(Simulation(0, LinkRules())) as sim:
+        sim.step(10)
+        offer = Offer(bytes(8), 1, "x", False, ChannelOffset(), ChannelOffset(), retention=retention)
+        sim.inject(sim.b, Signed(sim.b.tunnel.sign(STATEMENT.encode(offer))))
+        sim.step(3)
+        assert not sim.a.journal.incoming and sim.a.journal.totals.rejected["decode"] == 1
 
 
 def test_impossible_statements_of_the_other_end_are_refused() -> None:

@@ -29,7 +29,7 @@ from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, GraphQueryRequest
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.protocol.site_names import mirror_of
-from meshfold_mesh.protocol.store import DURABLE_CHECK, CheckStream
+from meshfold_mesh.protocol.store_check import DURABLE_CHECK, CheckStream
 from meshfold_mesh.sites import relay_client
 from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink

@@ -40,7 +40,7 @@ from meshfold_mesh import sites
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold_mesh.protocol.store import CheckResponse
+from meshfold_mesh.protocol.store_check import CheckResponse
 from meshfold_mesh.sites.importer import ChannelImporter
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.relay_connection import SUBJECTS_DENIED

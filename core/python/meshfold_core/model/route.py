@@ -215,7 +215,8 @@ class Route(RouteBase, Generic[T]):
     def at_site(self, site: str) -> Route[T]:
         """Return the route through which this site reads the same route of a remote site.
 
-        You read it like any durable route. `Event.site` holds the name of the site.
+        You read it like any durable route, and it has the same schema, `latest` and retention. `Event.site`
+        holds the name of the site.
 
         >>> fuel = route("engine/fuel/used", float, retention="30d")
         >>> fuel.at_site("oslo")
@@ -229,8 +230,7 @@ class Route(RouteBase, Generic[T]):
         """
         if self.local:
             raise WiringError(f"{self.text} is local, so no other site can read it", item="site")
-        # The link decides how long events are retained. With `latest`, this only says that there are any.
-        declared = _Declared(self.retention if self.latest else None, latest=self.latest)
+        declared = _Declared(self.retention, self.retention_bytes, self.retention_events, self.latest)
         return Route(self.addr.at_site(site), self.schema, self.secrecy, False, declared)
 
     def at(self, address: Address) -> Route[T]:

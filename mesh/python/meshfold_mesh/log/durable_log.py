@@ -74,7 +74,7 @@ from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.declarations import LookedUpRoute
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.purge import DURABLE_TOMBSTONE, TombstoneQuery, TombstoneResponse
-from meshfold_mesh.protocol.site_names import account_of
+from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
     DURABLE_DRY_RUN,
@@ -781,7 +781,7 @@ def _stored_bytes(route: Route[Any], size_bytes: int) -> int:
 def _warn_of_other_retention(query: DeclareRoute, declared: DeclareResponse) -> None:
     kept = declared.retention
     differs = kept is not None and structs.astuple(kept) != structs.astuple(query.retention)
-    if kept is not None and differs and not query.route.startswith(CHANGELOGS):
+    if kept is not None and differs and not (query.route.startswith(CHANGELOGS) or is_mirror(query.route)):
         _log.warning(
             "%s is retained %s, and not %s; `meshfold route retention` changes that",
             Address.parse(query.route).short,

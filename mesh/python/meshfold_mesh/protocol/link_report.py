@@ -33,9 +33,8 @@ class ChannelRow(Record, frozen=True, kw_only=True):
     lag_s: Measure
     missed: Int64
     skipped: Int64
-    #: how long the receiving site retains the events, if its size limit allows less than the link's
-    #: `retention`
-    kept_s: Int64 | None = None
+    #: delivered events that the store of the receiving site has lost, or that were purged there
+    lost: Int64 = 0
     #: why the receiving end rejects the route; empty if it accepts it
     refused: str
 
@@ -98,7 +97,7 @@ class LinkSummary(Record, frozen=True, kw_only=True):
     #: the time since the last message from the site, and the maximum that the rules allow
     silent_s: Measure = 0.0
     offline_max_s: Measure = 0.0
-    #: the first reason why the link is blocked or retains less than it should, if the requester may see it
+    #: the first reason why the link is blocked, if the requester may see it
     reason: Text = ""
     outgoing: LinkTraffic = LinkTraffic()
     incoming: LinkTraffic = LinkTraffic()
@@ -119,11 +118,6 @@ def summary_of(link: LinkReport, silent_s: float, offline_max_s: float) -> LinkS
     reasons = [f"{subject}: {problem}" for subject, problem in link.problems.items()]
     reasons += (f"at {link.site}, {subject}: {problem}" for subject, problem in link.their_problems.items())
     reasons += (f"{channel.route}: {channel.refused}" for channel in link.routes if channel.refused)
-    reasons += (
-        f"{channel.route}: the size limit retains events for only {channel.kept_s:,} s"
-        for channel in link.routes
-        if channel.kept_s is not None
-    )
     return LinkSummary(
         site=link.site,
         state=link.state,

@@ -8,7 +8,7 @@ from typing import Final
 
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.site_names import MIRRORS
-from meshfold_mesh.protocol.store import SIZE_BYTES
+from meshfold_mesh.protocol.store import SIZE_BYTES, Retention
 from meshfold_security.capability import pattern_covers
 
 __all__ = ("SITE", "LinkTable", "covers_for_site", "for_all_sites", "for_site")
@@ -53,6 +53,8 @@ class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
     store_bytes: int | None = None
     #: a longer silence of a site is reported as a problem
     offline_max_s: float = 300.0
+    #: the retention of the mirrors, instead of that of their routes
+    copy_retention: Retention | None = None
     # `meshfold_mesh.sites.LinkRules` describes the remaining fields.
     priority: tuple[str, ...] = ()
     newest_first: tuple[str, ...] = ()

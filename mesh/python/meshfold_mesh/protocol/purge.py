@@ -49,6 +49,10 @@ class Tombstone(Record, frozen=True):
     last_row_ms: int
     purged_ms: int
 
+    def end_seq_in(self, generation: str) -> int:
+        """Return `end_seq`, or 0 if the purge happened in another generation."""
+        return self.end_seq if generation == self.generation else 0
+
 
 class TombstoneQuery(Record, frozen=True):
     """The query `durable_tombstone`, about a route that the sender owns."""

@@ -20,9 +20,7 @@ from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.supersessions import Supersessions
 
 __all__ = (
-    "CHECKED_MAX",
     "CREDIT_BYTES",
-    "DURABLE_CHECK",
     "DURABLE_DECLARE",
     "DURABLE_DRY_RUN",
     "DURABLE_FOLLOW",
@@ -46,14 +44,12 @@ __all__ = (
     "PULL_ENTRIES_MAX",
     "PULL_UNUSED_S",
     "SIZE_BYTES",
+    "SIZE_BYTES_MAX",
     "SIZE_BYTES_MIN",
     "STREAM_REPLICAS",
     "WRITERS_TOLD_MAX",
-    "CheckResponse",
-    "CheckStream",
     "DeclareResponse",
     "DeclareRoute",
-    "ExpectedEntry",
     "ExpiredWriter",
     "FollowResponse",
     "FollowRoutes",
@@ -93,6 +89,8 @@ __all__ = (
 #: The default size limit of a route.
 SIZE_BYTES: Final = 256 * 1024 * 1024
 SIZE_BYTES_MIN: Final = 1024 * 1024
+#: With this limit, only quotas restrict the size of a route.
+SIZE_BYTES_MAX: Final = 2**50
 #: Copies of the stream on a cluster.
 STREAM_REPLICAS: Final = 3
 #: The bytes that a node may store before it has received its quota.
@@ -108,8 +106,6 @@ EXPIRED_WRITERS_MAX: Final = 32
 PULL_ENTRIES_MAX: Final = 8192
 PULL_BYTES_MAX: Final = 64 * 1024 * 1024
 PULL_UNUSED_S: Final = 60
-#: The maximum entries that one stream check looks for.
-CHECKED_MAX: Final = 1024
 
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 #: The summaries of a route, and the copies of those whose key lists are too long to be included.
@@ -123,7 +119,7 @@ class Retention(Record, frozen=True):
     """
 
     age_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
-    size_bytes: Annotated[int, msgspec.Meta(ge=SIZE_BYTES_MIN, le=2**50)] = SIZE_BYTES
+    size_bytes: Annotated[int, msgspec.Meta(ge=SIZE_BYTES_MIN, le=SIZE_BYTES_MAX)] = SIZE_BYTES
     events: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)] | None = None
 
     def longest(self, other: Retention) -> Retention:
@@ -138,8 +134,9 @@ class Retention(Record, frozen=True):
     def text(self) -> str:
         """A human-readable description of the limits."""
         age = "for ever" if self.age_s is None else f"for {duration_text(int(self.age_s * 1000))}"
-        events = "" if self.events is None else f" and {self.events} events"
-        return f"{age}, up to {self.size_bytes / 2**20:g} MiB{events}"
+        limits = [] if self.size_bytes == SIZE_BYTES_MAX else [f"{self.size_bytes / 2**20:g} MiB"]
+        limits += [] if self.events is None else [f"{self.events} events"]
+        return f"{age}, up to {' and '.join(limits)}" if limits else age
 
 
 class WantedRetention(Retention, frozen=True, forbid_unknown_fields=True):
@@ -335,6 +332,8 @@ class RouteState(Record, frozen=True):
     lacks_positions: bool = False
     #: with `HISTORY_AND_LATEST`: the last entry that a snapshot includes. The values are in the later ones
     compacted: StreamOffset = StreamOffset()
+    #: with latest values: the last entry that they do not need. Unlike `compacted`, a mirror has it too
+    replaced_seq: Count = 0
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""
@@ -439,6 +438,8 @@ class ListedRoute(Record, frozen=True):
     delivery: str
     secrecy: Literal["sealed", "group", "none"]
     state: RouteState | None = None
+    #: for a mirror, that of the route at its own site
+    home_retention: Retention = Retention()
 
 
 class RoutePage(Record, frozen=True):
@@ -518,36 +519,11 @@ class Proof(Record, frozen=True):
     voter: bytes = b""
 
 
-class ExpectedEntry(Record, frozen=True):
-    """An entry that should be in the stream."""
-
-    route: str
-    seq: Count
-    digest: bytes
-
-
-class CheckStream(Record, frozen=True):
-    """The query `durable_check`, sent by a link: check the stream now, and look for these entries."""
-
-    entries: Annotated[list[ExpectedEntry], msgspec.Meta(max_length=CHECKED_MAX)]
-
-
-class CheckResponse(Record, frozen=True):
-    """The result of a `CheckStream` query."""
-
-    generation: str
-    #: the routes that are missing one of the entries
-    lost: list[str]
-    #: the current leader detects the loss of entries up to the first number, and any later leader up to the
-    #: second
-    counted_seq: int
-    saved_seq: int
-
-
 class TrimRequest(ChangeRequest, frozen=True):
     """The query `durable_trim`: remove a state route's entries before a number.
 
-    It has no effect if the generation has changed. With `HISTORY_AND_LATEST`, it only lets them expire.
+    It has no effect if the generation has changed. With `HISTORY_AND_LATEST`, and for a mirror, it only lets
+    them expire.
     """
 
     route: str
@@ -714,15 +690,6 @@ DURABLE_GENERATION: Final = Call(
     "durable_generation",
     GenerationQuery,
     Generation,
-    answered_by="leader",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=False,
-)
-DURABLE_CHECK: Final = Call(
-    "durable_check",
-    CheckStream,
-    CheckResponse,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,

@@ -11,7 +11,7 @@ from meshfold_core.model.address import check_site
 from meshfold_mesh.base.durations import parse_duration
 from meshfold_mesh.base.sizes import parse_size
 from meshfold_mesh.protocol.link_table import LinkTable
-from meshfold_mesh.protocol.store import SIZE_BYTES_MIN
+from meshfold_mesh.protocol.store import SIZE_BYTES_MAX, SIZE_BYTES_MIN, Retention
 from meshfold_mesh.rules.document import Document
 from meshfold_mesh.rules.lines import Place
 from meshfold_mesh.rules.links import link_pattern
@@ -25,7 +25,6 @@ _FLAG_KEYS: Final = ("blind",)
 INTERVAL_S_MIN: Final = 0.05
 INTERVAL_S_MAX: Final = 3600
 TIME_S_MAX: Final = 100 * 366 * 86_400.0
-ROUTE_BYTES_MAX: Final = 2**50
 
 
 def _matching(pattern: str, what: str, fix: str) -> Callable[[str], str]:
@@ -52,11 +51,16 @@ def _interval_s(text: str) -> float:
 
 
 def _retention_bytes(text: str) -> int:
-    if not SIZE_BYTES_MIN <= parse_size(text) <= ROUTE_BYTES_MAX:
+    if not SIZE_BYTES_MIN <= parse_size(text) <= SIZE_BYTES_MAX:
         raise ConfigError(
             "a link must retain at least 1MiB of each route, and at most 1024TiB", item="retention_bytes"
         )
     return parse_size(text)
+
+
+def _copy_retention(text: str) -> Retention:
+    age_s = None if text == "forever" else parse_duration(text, "copy_retention", most_s=TIME_S_MAX)
+    return Retention(age_s, SIZE_BYTES_MAX)
 
 
 def _route(text: str) -> str:
@@ -85,6 +89,7 @@ _TEXT_KEYS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "budget": ("budget", _budget),
     "retention": ("retention_s", lambda text: parse_duration(text, "retention", most_s=TIME_S_MAX)),
     "retention_bytes": ("retention_bytes", _retention_bytes),
+    "copy_retention": ("copy_retention", _copy_retention),
     "interval": ("interval_s", _interval_s),
 }
 

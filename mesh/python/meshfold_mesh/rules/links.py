@@ -52,6 +52,8 @@ def link_phrases(table: LinkTable) -> Iterator[str]:
     yield from (f"sends the payloads of {spell(pattern)} to {sites}" for pattern in table.payloads)
     for origin, fingerprint in table.origins.items():
         yield f"knows the site {origin} by the fingerprint {fingerprint}"
+    if table.copy_retention is not None:
+        yield f"retains the routes of {sites} {table.copy_retention.text}"
     if table.relay:
         yield f"meets {sites} at {table.relay}"
     if table.blind:

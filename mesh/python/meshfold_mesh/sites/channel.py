@@ -11,8 +11,17 @@ import msgspec
 
 from meshfold_mesh.log.offset import SequenceRanges
 from meshfold_mesh.log.reading.home_position import START, HomePosition
+from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.sites.chunk_runs import OpenRun
-from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle, Shortened, StoredTotals
+from meshfold_mesh.sites.messages import (
+    Bundle,
+    ChannelOffset,
+    CompactRetention,
+    PartialBundle,
+    Replaced,
+    StoredTotals,
+)
+from meshfold_mesh.sites.mirror_contents import MirrorContents
 
 __all__ = ("Channel", "EarlyBundles", "Gap", "Statement")
 
@@ -100,7 +109,7 @@ class Channel(msgspec.Struct):
     skipped: int = 0
     #: events in the sender's store that wait for room in the channel
     unread: int = 0
-    #: what the receiving mesh has stored. The receiver keeps only `shortened` here
+    #: what the receiving mesh has reported as stored (outgoing)
     held: StoredTotals = StoredTotals()
     #: why the receiver currently rejects the channel
     refused: str = ""
@@ -112,6 +121,17 @@ class Channel(msgspec.Struct):
     owed: HomePosition | None = None
     #: the bundle with the newest route statement; on the receiver 0 once its voters have recorded that
     route_statement: int = 0
+    retention: CompactRetention = CompactRetention()
+    replaced: Replaced = Replaced()
+    #: what this mesh's store still has (incoming)
+    contents: MirrorContents = msgspec.field(default_factory=MirrorContents)
+
+    @property
+    def delivery(self) -> str:
+        """The kind of the route, as in `DeclareRoute`."""
+        if not self.latest:
+            return "at_least_once"
+        return HISTORY_AND_LATEST if self.has_history else "latest"
 
     @property
     def skips_values(self) -> bool:
@@ -122,15 +142,6 @@ class Channel(msgspec.Struct):
     def theirs(self) -> ChannelOffset:
         """The peer's head, according to its last statement."""
         return self.statement.head
-
-    @property
-    def shortened(self) -> Shortened | None:
-        """See `StoredTotals`."""
-        return self.held.shortened
-
-    @shortened.setter
-    def shortened(self, shortened: Shortened | None) -> None:
-        self.held = msgspec.structs.replace(self.held, shortened=shortened)
 
     @property
     def size_bytes(self) -> int:

@@ -154,6 +154,11 @@ class FrameCollector:
         """Whether the last frame was the newest in the store when the broker delivered it."""
         return self._frames.caught_up
 
+    @property
+    def entry_seq(self) -> int | None:
+        """The entry with which the collected frames end. None if only a part of it was collected."""
+        return None if self._frames.is_inside_entry else self._cursor.store.stream_offset.seq
+
     async def aclose(self) -> None:
         """Stop reading. Idempotent."""
         await self.entries.close()

@@ -21,6 +21,7 @@ from meshfold_mesh.log.entry import (
     SNAPSHOT_SCHEMA,
     is_replaceable,
     is_retirement,
+    is_snapshot,
     pack,
     unpack,
 )
@@ -34,6 +35,7 @@ from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.messages import IN_FLIGHT_MAX, Bundle, ends_batch, events_of
 from meshfold_mesh.sites.mirror import split_frame
+from meshfold_mesh.sites.replacements import ReplacementFinder
 from meshfold_mesh.sites.rules import covered
 from meshfold_security import Header
 from meshfold_security.voucher import Voucher
@@ -50,6 +52,8 @@ REFILL_SHARE: Final = 0.9
 UNREAD_INTERVALS: Final = 30
 #: A channel that lags by more than this takes no replaceable progress reports.
 REPORT_LAG_MS: Final = 30_000
+#: The timeout in seconds for querying what a snapshot has replaced.
+ASK_S: Final = 1.0
 
 
 class ChannelExporter:
@@ -77,6 +81,7 @@ class ChannelExporter:
         self._route = route
         self._settings = settings
         self._rules = settings.rules
+        self._replacements = ReplacementFinder(channel)
         #: the event loop time at which the channel had last caught up with the store
         self.caught_up_s = 0.0
         #: the same for the last time at which the broker said that it had nothing more
@@ -178,6 +183,17 @@ class ChannelExporter:
             self.caught_up_s = collector.entries.heard_at
         if collected or has_moved or collector.caught_up:
             working()
+        if channel.latest and not channel.route.endswith(METADATA):
+            await self._find_replaced(collector, collected)
+
+    async def _find_replaced(self, collector: FrameCollector, collected: list[CollectedFrame]) -> None:
+        replacements = self._replacements
+        if any(is_snapshot(own.frame) for own in collected):
+            replacements.record_snapshot()
+        if replacements.is_query_due(now_s := asyncio.get_running_loop().time()):
+            replacements.learn(await self._log.proofs.state(self._route.address, ASK_S), now_s)
+        if (seq := collector.entry_seq) is not None:
+            replacements.reach(seq)
 
     def _thin_reports(self, collected: list[CollectedFrame]) -> list[CollectedFrame]:
         """Return the frames to append. Of a producer's reports during an outage, that is only the last."""

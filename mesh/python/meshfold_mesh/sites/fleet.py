@@ -18,7 +18,14 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.link_report import LinkSummary, summary_of
 from meshfold_mesh.protocol.link_table import for_all_sites
 from meshfold_mesh.protocol.links import LinkPlan
-from meshfold_mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ExpectedEntry, ListedRoute
+from meshfold_mesh.protocol.store import ListedRoute
+from meshfold_mesh.protocol.store_check import (
+    CHECKED_MAX,
+    DURABLE_CHECK,
+    MIRRORS_CHECKED_MAX,
+    CheckStream,
+    ExpectedEntry,
+)
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold_mesh.sites.importer import ChannelImporter
 from meshfold_mesh.sites.journal import open_journal
@@ -26,6 +33,7 @@ from meshfold_mesh.sites.link import RETRY_S, PlannedEnd, SiteLink
 from meshfold_mesh.sites.parts import LinkParts
 from meshfold_mesh.sites.relay_access import RelayAccess
 from meshfold_mesh.sites.relay_client import RelayClient, RelayPlan, trusted_relays, with_servers
+from meshfold_mesh.sites.report import STORE
 from meshfold_mesh.sites.store_follower import StoreFollower
 from meshfold_security import Identity
 
@@ -74,6 +82,8 @@ class LinkFleet:
             parts.voter_client, lambda: parts.trust.book.grants_of(parts.me.identity.tag)
         )
         scope.spawn("following the store", self._store.run())
+        #: the index of the first importer whose mirror the next check includes, even if it is idle
+        self._next_mirror = 0
         scope.every("checking the grants", GRANT_S, self._check_grants)
         scope.every("finding routes", RETRY_S, self._find_routes)
         scope.spawn("checking the store", self._check_store())
@@ -205,9 +215,9 @@ class LinkFleet:
             self._set_problem_of_all("routes", str(error))
             return
         self._set_problem_of_all("routes")
-        known = {listed.address for listed in self._routes}
+        known = {listed.address: listed for listed in self._routes}
         self._routes = routes
-        if new := [listed for listed in routes if listed.address not in known]:
+        if new := [listed for listed in routes if listed != known.get(listed.address)]:
             for link in self.links.values():
                 link.export(new)
 
@@ -226,9 +236,9 @@ class LinkFleet:
             await asyncio.sleep(min(intervals_s, default=RETRY_S))
             try:
                 await self._check_all()
-                self._set_problem_of_all("store")
+                self._set_problem_of_all(STORE)
             except MeshfoldError as error:
-                self._set_problem_of_all("store", str(error))
+                self._set_problem_of_all(STORE, str(error))
 
     async def _check_all(self) -> None:
         asked: _Entries = {}
@@ -239,22 +249,28 @@ class LinkFleet:
             for name, importer in link.importers.items()
             if not (importer.unchecked and link.refusal(name))
         ]
+        first = self._next_mirror if self._next_mirror < len(importers) else 0
+        self._next_mirror = first + MIRRORS_CHECKED_MAX
+        in_turn = importers[first : self._next_mirror]
         for importer in importers:
             if count + len(importer.unchecked) > CHECKED_MAX:
-                await self._check(asked)
+                await self._check(asked, in_turn)
                 asked = {}
                 count = 0
             asked[importer] = importer.unchecked
             count += len(asked[importer])
         if asked or any(link.exporters for link in self.links.values()):
-            await self._check(asked)
+            await self._check(asked, in_turn)
 
-    async def _check(self, asked: _Entries) -> None:
+    async def _check(self, asked: _Entries, in_turn: list[ChannelImporter]) -> None:
         sought = [
             ExpectedEntry(importer.mirror.address, seq, digest)
             for importer, entries in asked.items()
             for seq, digest in entries
         ]
-        checked = await self._parts.voter_client.ask(DURABLE_CHECK, CheckStream(sought))
+        mirrors = [importer.mirror.address for importer in in_turn if importer in asked]
+        starts = {importer: importer.check_start for importer in asked}
+        checked = await self._parts.voter_client.ask(DURABLE_CHECK, CheckStream(sought, mirrors))
         for importer, entries in asked.items():
+            importer.check_contents(starts[importer], checked)
             importer.check(entries, checked)

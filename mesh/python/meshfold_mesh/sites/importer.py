@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import FrameRejected, SchemaMismatch
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
-from meshfold_mesh.log import DurableLog, ProducerId, Retention, Sections
+from meshfold_mesh.log import DurableLog, ProducerId, Sections
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, fill_entries, unpack
 from meshfold_mesh.log.reading.home_position import START
-from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.route_statements import SITE_STATEMENT, RecordStatement
 from meshfold_mesh.protocol.site_names import METADATA
-from meshfold_mesh.protocol.store import CheckResponse, DeclareResponse
-from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.protocol.store import DeclareResponse
+from meshfold_mesh.protocol.store_check import CheckResponse
+from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.incoming_progress import IncomingProgress, StoredUntil
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.messages import Bundle
-from meshfold_mesh.sites.mirror import wrap, wrap_statement
-from meshfold_mesh.sites.mirror_space import MirrorSpace
+from meshfold_mesh.sites.messages import Bundle, CompactRetention, Replaced
+from meshfold_mesh.sites.mirror import ends_between_chunks, wrap, wrap_statement
+from meshfold_mesh.sites.mirror_contents import EntryRange
 from meshfold_mesh.sites.rules import LinkRules
 from meshfold_security.voucher import Voucher
 
@@ -34,8 +34,15 @@ __all__ = ("ChannelImporter",)
 #: The maximum entries that are tracked until the voters have counted them. Beyond that, only the last entry
 #: of each broker connection is tracked, because a broker loses the tail of its stream.
 ENTRIES_MAX: Final = 256
-#: The timeout in seconds for querying the size of a mirror.
-ASK_S: Final = 1.0
+#: The minimum time between two changes of a mirror's retention, because the voters have to save each.
+RETENTION_CHANGE_MS: Final = 60_000
+
+
+class _CheckStart(NamedTuple):
+    """How far an importer had come when a check began."""
+
+    declarations: int
+    bundles: int
 
 
 class ChannelImporter:
@@ -63,8 +70,17 @@ class ChannelImporter:
         self._voucher = b""
         #: set it when the channel has new bundles
         self.wake = asyncio.Event()
-        self._space = MirrorSpace(journal, channel, rules)
         self._declared = False
+        self._declarations = 0
+        #: the kind and the retention in the last declaration, and the journal time of the last such change
+        self._delivery = channel.delivery
+        self._retention = channel.retention
+        self._changed_ms = -math.inf
+        #: the hash chain and the snapshot that the mirror is about to have
+        self._awaited: tuple[bytes, Replaced] | None = None
+        #: the last entry that a snapshot in the mirror has replaced, and the last of which the voters know
+        self._replaced_seq = 0
+        self._released_seq = 0
         #: outages of the connection to the broker before the last entry
         self._outages = -1
 
@@ -90,6 +106,49 @@ class ChannelImporter:
             safe = {entry for entry in counted if entry[0] <= checked.saved_seq or entry != counted[-1]}
             channel.entries = [entry for entry in channel.entries if entry not in safe]
 
+    @property
+    def check_start(self) -> _CheckStart:
+        """The argument for `check_contents`. Take it before the query."""
+        return _CheckStart(self._declarations, self._channel.done)
+
+    def check_contents(self, before: _CheckStart, checked: CheckResponse) -> None:
+        """Apply what the voters have said about the mirror, and any new declaration of its route."""
+        channel = self._channel
+        contents = channel.contents
+        state = checked.mirrors.get(self.mirror.address)
+        is_current = (before.declarations, checked.generation) == (self._declarations, contents.generation)
+        if state is None or not is_current:
+            return
+        if state.purged_seq > contents.purged_seq:
+            self._declare_again()
+        elif state.retention is None:
+            # The voters were restored from a backup that lacks the mirror, so they remove its entries.
+            contents.generation = ""
+            self._store_again()
+        else:
+            known = contents.floor_seq, contents.retention, contents.checked
+            contents.checked = min(before.bundles, channel.done)
+            contents.retention = CompactRetention.of(state.retention)
+            self._journal.discard(channel, contents.expire(state.floor_seq))
+            if channel.latest:
+                self._find_replaced()
+            has_changed = known != (contents.floor_seq, contents.retention, contents.checked)
+            if has_changed or self._replaced_seq > self._released_seq:
+                self.wake.set()
+        may_change = self._journal.now_ms >= self._changed_ms + RETENTION_CHANGE_MS
+        if channel.delivery != self._delivery or (channel.retention != self._retention and may_change):
+            self._changed_ms = self._journal.now_ms
+            self._declare_again()
+
+    def _find_replaced(self) -> None:
+        channel = self._channel
+        # During a backlog, the newest snapshot is always ahead of the mirror, so an earlier one is awaited.
+        if self._awaited is None or self._awaited[0] != channel.id:
+            self._awaited = channel.id, channel.replaced
+        if (replaced := self._awaited[1]).needed <= channel.contents.checked:
+            self._awaited = None
+            self._replaced_seq = channel.contents.last_seq_of(replaced.bundles)
+
     def _declare_again(self) -> None:
         self._declared = False
         self.wake.set()
@@ -106,26 +165,54 @@ class ChannelImporter:
 
         :param working: a progress callback, called after each step
         """
-        channel = self._channel
-        rules = self._rules
-        retention = Retention(None if channel.latest else rules.retention_s, rules.retention_bytes)
-        delivery = "at_least_once"
-        if channel.latest:
-            delivery = HISTORY_AND_LATEST if channel.has_history else "latest"
         if not self._voucher and (state := await self._log.state(self.mirror)) is not None:
             with contextlib.suppress(SchemaMismatch):
                 self.mirror = Route(self.mirror.addr, Schema.from_descriptor(state.schema))
         while True:
-            declared = await self._log.declare(self.mirror, delivery, retention)
-            generation = declared.generation
-            if channel.cursor not in (b"", generation.encode()):
-                self._journal.totals.refills += 1
-                self._journal.store_again(channel)
-            channel.cursor = generation.encode()
-            self._declared = True
-            # The mirror may have been purged, or the voters restored from a backup.
-            await self._record_statement()
-            await self._store(declared, working)
+            if (declared := await self._declare()) is not None:
+                self._declared = True
+                # The mirror may have been purged, or the voters restored from a backup.
+                await self._record_statement()
+                await self._store(declared, working)
+
+    async def _declare(self) -> DeclareResponse | None:
+        """Declare the mirror, and find out what it still has. Return None if it has to be declared again."""
+        channel = self._channel
+        contents = channel.contents
+        journal = self._journal
+        self._delivery = channel.delivery
+        self._retention = channel.retention
+        declared = await self._log.declare(self.mirror, self._delivery, self._retention)
+        self._declarations += 1
+        tombstone = (await self._log.last_purge(self.mirror.addr)).tombstone
+        generation = declared.generation
+        purged_seq = 0 if tombstone is None else tombstone.end_seq_in(generation)
+        is_purged = generation == contents.generation and purged_seq > contents.purged_seq
+        if is_purged:
+            # The later bundles may have been stored after the purge, when the voters no longer accepted them.
+            journal.discard(channel, contents.checked)
+            journal.store_again(channel)
+        elif channel.cursor not in (b"", generation.encode()):
+            journal.totals.refills += 1
+            journal.store_again(channel)
+        if is_purged or generation != contents.generation:
+            contents.lose_all(generation, purged_seq)
+            self._replaced_seq = self._released_seq = 0
+        channel.cursor = generation.encode()
+        contents.retention = CompactRetention.of(declared.retention or self._retention)
+        is_outdated = is_purged and tombstone is not None and tombstone.ticket == declared.ticket
+        return None if is_outdated else declared
+
+    async def _release_replaced(self) -> None:
+        """Let the entries expire that a snapshot has replaced. After a failure, the next check repeats it."""
+        contents = self._channel.contents
+        last_seq = self._replaced_seq
+        self._replaced_seq = 0
+        with contextlib.suppress(*TRANSIENT):
+            if await self._log.trim(self.mirror, last_seq + 1, contents.generation):
+                self._released_seq = last_seq
+                if self._channel.skips_values:
+                    contents.lost = 0
 
     async def _record_statement(self) -> None:
         """Hand the newest route statement to the voters, before any later bundle is stored."""
@@ -158,9 +245,10 @@ class ChannelImporter:
         # Readers deduplicate by the original frames, so the batches of a mirror only need unique numbers.
         producer_id = ProducerId.named("link", os.urandom(8))
         batches = 0
-        while self._declared:
-            if self._space.ask_in_s() == 0:
-                self._space.take(await self._log.proofs.state(self.mirror.address, ASK_S))
+        while self._declared and channel.delivery == self._delivery:
+            if self._replaced_seq > self._released_seq:
+                await self._release_replaced()
+                continue
             while channel.route_statement:
                 await self._record_statement()
             number = journal.unstored(channel)
@@ -180,7 +268,7 @@ class ChannelImporter:
         progress = self._progress
         self.wake.clear()
         if not progress.is_due(channel):
-            await wait_for_event(self.wake, self._space.ask_in_s())
+            await self.wake.wait()
             return
         # The next batch of a busy route arrives sooner, and has the statement.
         with contextlib.suppress(TimeoutError):
@@ -193,7 +281,8 @@ class ChannelImporter:
         async with progress.lock(channel):
             own = StoredUntil(channel.done, channel.position, channel.owed)
             statement = progress.statement(channel, own, is_full=True)
-            await self._append(wrap_statement(statement), producer_id, declared)
+            seqs = await self._append(wrap_statement(statement), producer_id, declared)
+            channel.contents.extend(seqs[-1])
             progress.stored(channel, own, statement)
 
     async def _store_bundle(
@@ -227,22 +316,33 @@ class ChannelImporter:
                 )
             except FrameRejected as error:
                 self._journal.totals.reject(error.reason)
+                channel.contents.lost += bundle.events
                 batch = wrap_statement(statement)
-            await self._append(batch, producer_id, declared)
-            for stored in bundles if chain == channel.id else ():
-                self._journal.stored(channel, stored)
+                events = 0
+                is_open = False
+            else:
+                events = bundle.events
+                is_open = ends_between_chunks(bundle)
+            seqs = await self._append(batch, producer_id, declared)
+            if chain == channel.id:
+                for stored in bundles:
+                    self._journal.stored(channel, stored)
+                channel.contents.add(EntryRange(seqs[0], seqs[-1], events, channel.done, is_open))
             progress.stored(channel, own, statement)
         return batch.count
 
-    async def _append(self, batch: Sections, producer_id: ProducerId, declared: DeclareResponse) -> None:
+    async def _append(self, batch: Sections, producer_id: ProducerId, declared: DeclareResponse) -> list[int]:
+        """Store a batch, and return the numbers of its entries."""
         log = self._log
+        seqs: list[int] = []
         stamp = await log.wait_for_stamp(self.mirror)
         schema_id = None if batch.count else PROGRESS_SCHEMA
         header = EntryHeader(0, producer_id)
         for frames in fill_entries(log.seal(self.mirror, batch, stamp, header, schema_id)):
             seq, digest = await log.store_with_retries(self.mirror, frames, declared)
-            self._space.stored(sum(map(len, frames)), has_events=batch.count > 0)
             self._track(seq, digest)
+            seqs.append(seq)
+        return seqs
 
     def _track(self, seq: int, digest: bytes) -> None:
         entries = self._channel.entries

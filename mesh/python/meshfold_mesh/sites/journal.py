@@ -21,7 +21,7 @@ from meshfold_mesh.log.entry import is_statement, unpack
 from meshfold_mesh.log.reading.home_position import START, HomePosition
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.chunk_runs import RUN_MAX
-from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle
+from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle, StoredTotals
 from meshfold_mesh.sites.rules import Budget
 from meshfold_security import Header
 
@@ -155,6 +155,7 @@ class LinkJournal:
             assert floor == head or is_before, f"the floor of {channel.route} is after its head"
         for route, channel in self.incoming.items():
             early = channel.early
+            channel.contents.check_invariants()
             assert channel.floor.bundles <= channel.done, f"an unstored bundle of {route} was removed"
             assert channel.done <= channel.head.bundles, f"a missing bundle of {route} counts as stored"
             if early.first is None:
@@ -179,13 +180,9 @@ class LinkJournal:
         """The channels of both directions."""
         return [*self.outgoing.values(), *self.incoming.values()]
 
-    def add_channel(
-        self, route: str, channel_id: bytes, *, outgoing: bool, latest: bool, has_history: bool = False
-    ) -> Channel:
+    def add_channel(self, route: str, channel_id: bytes, *, outgoing: bool, latest: bool) -> Channel:
         """Return a new, empty channel."""
-        channel = Channel(
-            len(self.channels) + 1, route, outgoing, channel_id, latest, has_history=has_history
-        )
+        channel = Channel(len(self.channels) + 1, route, outgoing, channel_id, latest)
         (self.outgoing if outgoing else self.incoming)[route] = channel
         return channel
 
@@ -237,6 +234,16 @@ class LinkJournal:
     def stored_offset(self, channel: Channel) -> ChannelOffset:
         """Return the offset up to which an incoming channel is in this mesh's store."""
         return self.entry(channel, channel.done)[0] if channel.done > channel.floor.bundles else channel.floor
+
+    def stored_totals(self, channel: Channel) -> StoredTotals:
+        """Return how much of a channel the receiving mesh has stored, and how much of that it still has."""
+        if channel.outgoing:
+            return channel.held
+        stored = self.stored_offset(channel)
+        contents = channel.contents
+        return StoredTotals(
+            stored.bundles, stored.events, contents.readable, contents.lost, contents.retention
+        )
 
     def lag_ms(self, channel: Channel) -> int:
         """Return how long the oldest bundle has waited for a receipt, or to be stored in this mesh."""
@@ -354,6 +361,7 @@ class LinkJournal:
 
     def store_again(self, channel: Channel) -> None:
         """Record that the mesh's store has lost all bundles. Only the early bundles still overtake."""
+        self._withdraw(channel, channel.floor)
         self._db.execute(
             "DELETE FROM overtaking WHERE channel = ? AND number <= ?", (channel.key, channel.head.bundles)
         )
@@ -362,12 +370,29 @@ class LinkJournal:
         channel.entries = []
         channel.position = START
 
+    def _withdraw(self, channel: Channel, floor: ChannelOffset) -> None:
+        """Stop counting the stored events after an offset as readable, because they will be stored again."""
+        query = "SELECT number FROM overtaking WHERE channel = ? AND number > ? AND stored"
+        overtaken = self._db.execute(query, (channel.key, channel.done)).fetchall()
+        events = self.stored_offset(channel).events - floor.events
+        events += sum(self.bundle(channel, number).events for (number,) in overtaken)
+        channel.contents.withdraw(max(0, events), floor.bundles)
+
+    def discard(self, channel: Channel, last: int) -> None:
+        """Remove the stored bundles up to a number, so that a refill does not bring their events back."""
+        if channel.floor.bundles < (last := min(last, channel.done)):
+            channel.floor = self.entry(channel, last)[0]
+            self._remove(channel, last)
+
     def restart(self, channel: Channel, channel_id: bytes, floor: ChannelOffset) -> int:
         """Continue the channel from `floor`.
 
         Early bundles after `floor` are retained if the hash chain is unchanged. Return the number of events
         before `floor` that have already overtaken.
         """
+        if channel_id != channel.id:
+            self._withdraw(channel, floor)
+            channel.contents.lost = min(channel.contents.lost, floor.events)
         last = floor.bundles if channel_id == channel.id else 2**62
         events = 0
         while (number := channel.early.first) is not None and number <= last:

@@ -33,11 +33,12 @@ from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.importer import ChannelImporter
 from meshfold_mesh.sites.incoming_progress import IncomingProgress
 from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal
+from meshfold_mesh.sites.messages import CompactRetention
 from meshfold_mesh.sites.outgoing_progress import OutgoingProgress
 from meshfold_mesh.sites.parts import LinkParts
 from meshfold_mesh.sites.receiver import BEHIND
 from meshfold_mesh.sites.relay_connection import RelayConnection
-from meshfold_mesh.sites.report import describe
+from meshfold_mesh.sites.report import STORING, describe
 from meshfold_mesh.sites.rpc_messages import RpcMessage
 from meshfold_mesh.sites.rules import covered
 from meshfold_mesh.sites.running_end import RunningEnd
@@ -251,18 +252,18 @@ class SiteLink:
             self.journal.totals.reject(error.reason)
 
     def export(self, routes: Iterable[ListedRoute]) -> None:
-        """Start exporting each of these durable routes that the rules select and that is not exported yet."""
+        """Export each of these durable routes that the rules select, or update its declaration."""
         for listed in routes:
             text = listed.address
-            if text in self.exporters or not self._sends(text):
+            if not self._sends(text):
                 continue
             # The declaration may change while the link runs, so the policy alone decides about plaintext.
             route = Route(_parse(text), Schema.bytes(), "none")
             if covered(self._rules.metadata_first, text):
-                self._export(route, METADATA, listed.delivery)
-            self._export(route, "", listed.delivery)
+                self._export(route, METADATA, listed)
+            self._export(route, "", listed)
 
-    def _export(self, route: Route[Any], suffix: str, delivery: str) -> None:
+    def _export(self, route: Route[Any], suffix: str, listed: ListedRoute) -> None:
         journal = self.journal
         name = route.address + suffix
         channel = journal.outgoing.get(name)
@@ -271,13 +272,13 @@ class SiteLink:
                 "sending", f"a link carries at most {CHANNELS_MAX} routes; select fewer in `sends`"
             )
             return
-        channel = channel or journal.add_channel(
-            name,
-            os.urandom(8),
-            outgoing=True,
-            latest=has_snapshots(delivery),
-            has_history=delivery == HISTORY_AND_LATEST,
-        )
+        channel = channel or journal.add_channel(name, os.urandom(8), outgoing=True, latest=False)
+        channel.latest = has_snapshots(listed.delivery)
+        channel.has_history = listed.delivery == HISTORY_AND_LATEST
+        channel.retention = CompactRetention.of(listed.home_retention)
+        self.end.wake()
+        if name in self.exporters:
+            return
         exporter = self.exporters[name] = self._parts.exporter(
             journal, channel, route, self.settings, self._outgoing.want
         )
@@ -309,7 +310,7 @@ class SiteLink:
                     voters=self._parts.voter_client,
                 )
                 self.importers[name] = importer
-                self._keep(f"storing {name.replace(address.text, address.short)}", importer.run)
+                self._keep(f"{STORING} {name.replace(address.text, address.short)}", importer.run)
             elif (
                 channel.done < channel.head.bundles
                 or (channel.early.numbers.ranges and journal.unstored(channel))

@@ -14,6 +14,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, is_for_reader, unpack
 from meshfold_mesh.log.reading.home_position import HomeEntry, HomePosition, unpack_entries
+from meshfold_mesh.protocol.store import Retention
 from meshfold_mesh.sites.rules import Budget
 from meshfold_security.frame import Flags, Header
 
@@ -36,14 +37,15 @@ __all__ = (
     "BundleTrailer",
     "ChannelOffset",
     "ChannelReceipt",
+    "CompactRetention",
     "CompleteUntil",
     "Message",
     "Number",
     "Offer",
     "PartialBundle",
     "Problems",
+    "Replaced",
     "RpcFragment",
-    "Shortened",
     "Signed",
     "StoredReport",
     "StoredTotals",
@@ -141,6 +143,22 @@ class ChannelOffset(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
+class CompactRetention(Retention, frozen=True, array_like=True):
+    """A retention that is encoded without the names of its fields."""
+
+    @classmethod
+    def of(cls, retention: Retention) -> CompactRetention:
+        """Return the same limits."""
+        return cls(*msgspec.structs.astuple(retention))
+
+
+class Replaced(NamedTuple):
+    """The latest values of a route do not need its first `bundles`, once the first `needed` are stored."""
+
+    bundles: Number = 0
+    needed: Number = 0
+
+
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """The sender's statement that it holds the bundles after `floor`, up to `head`."""
 
@@ -160,6 +178,9 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
     unread: Number = 0
     #: with `latest`: whether the route also has a retention
     has_history: bool = False
+    #: that of the route at its own site
+    retention: CompactRetention = CompactRetention()
+    replaced: Replaced = Replaced()
 
 
 class PartialBundle(NamedTuple):
@@ -217,21 +238,16 @@ class BundleFragment(msgspec.Struct, frozen=True, array_like=True, tag=3):
     data: bytes
 
 
-class Shortened(NamedTuple):
-    """Reports that a mirror's size limit removes events before the link's `retention` ends."""
-
-    #: how long events are actually retained, and how many were removed
-    kept_s: Number
-    removed: Number
-
-
 class StoredTotals(msgspec.Struct, frozen=True, array_like=True):
     """How much of a channel is available to readers at the receiving site."""
 
     #: the number of stored bundles and events, as in a `ChannelOffset`
     bundles: Number = 0
     events: Number = 0
-    shortened: Shortened | None = None
+    #: see `MirrorContents`
+    readable: Number = 0
+    lost: Number = 0
+    retention: CompactRetention | None = None
 
 
 class StoredReport(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -6,15 +6,20 @@ The payloads of its frames go into the batch's payload section, so a metadata re
 from __future__ import annotations
 
 import hashlib
+from typing import Final
 
+from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.log import Sections
 from meshfold_mesh.log.entry import WITH_GAPS_SEQ, has_gaps, is_progress, unpack
 from meshfold_mesh.log.reading.home_position import Completeness, unpack_entries
 from meshfold_mesh.log.reading.mirrored import MIRRORED_BATCH, MIRRORED_PAYLOADS, MirroredBatch
 from meshfold_mesh.sites.messages import Bundle
-from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
+from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Flags, Header
 
-__all__ = ("split_frame", "wrap", "wrap_statement")
+__all__ = ("ends_between_chunks", "split_frame", "wrap", "wrap_statement")
+
+#: The limit of the event count in the header of a frame.
+BATCH_EVENTS_MAX: Final = 2**16 - 1
 
 
 def split_frame(frame: bytes) -> tuple[bytes, bytes]:
@@ -35,6 +40,15 @@ def wrap_statement(completeness: Completeness) -> Sections:
     return Sections(1, 0, MIRRORED_BATCH.encode(meta), MIRRORED_PAYLOADS.encode([]))
 
 
+def ends_between_chunks(bundle: Bundle) -> bool:
+    """Return whether the next bundle continues the last batch of this one.
+
+    :raises FrameRejected: if the bundle is malformed
+    """
+    header = Header.parse(unpack(bundle.frames)[-1])
+    return header.kind is FrameKind.CHUNK and not header.flags & Flags.LAST
+
+
 def wrap(
     number: int,
     bundle: Bundle,
@@ -45,6 +59,8 @@ def wrap(
     completeness: Completeness | None = None,
 ) -> Sections:
     """Return the mirror batch for a bundle. One with nothing but progress reports is itself a report.
+
+    Any other has the bundle's number of events, and at least 1, so that the voters count events as at home.
 
     :param payloads: whether the bundle's frames include their payloads
     :raises FrameRejected: if the bundle has no frames, or their entries do not match them
@@ -61,7 +77,7 @@ def wrap(
         number = WITH_GAPS_SEQ if any(has_gaps(Header.parse(frame)) for frame, _ in parts) else 1
     return Sections(
         number,
-        int(has_events),
+        min(max(1, bundle.events), BATCH_EVENTS_MAX) if has_events else 0,
         MIRRORED_BATCH.encode(meta),
         MIRRORED_PAYLOADS.encode([payload for _, payload in parts if payloads]),
     )

@@ -112,9 +112,7 @@ class ChannelReceiver:
         channel = journal.incoming.get(route)
         if channel is None and refused:
             return ChannelReceipt(offer.channel, offer.serial, ChannelOffset(), refused=refused)
-        channel = channel or journal.add_channel(
-            route, offer.channel, outgoing=False, latest=offer.latest, has_history=offer.has_history
-        )
+        channel = channel or journal.add_channel(route, offer.channel, outgoing=False, latest=offer.latest)
         self._told.setdefault(route, (None, 0))
         jumps = channel.id != offer.channel or channel.head.bundles < floor.bundles
         channel.refused = refused or (BEHIND if jumps and channel.done < channel.head.bundles else "")
@@ -126,6 +124,10 @@ class ChannelReceiver:
             channel.statement = Statement(statement, offer.head, wall_ms, journal.now_ms - offer.lag_ms)
             channel.skipped = offer.skipped
             channel.unread = offer.unread
+            channel.latest = offer.latest
+            channel.has_history = offer.has_history
+            channel.retention = offer.retention
+            channel.replaced = offer.replaced
         if channel.refused:
             return ChannelReceipt(offer.channel, offer.serial, ChannelOffset(), refused=channel.refused)
         rules = self._rules
@@ -142,16 +144,15 @@ class ChannelReceiver:
             channel.early.begun,
         )
 
-    def _held(self, channel: Channel) -> StoredTotals:
-        stored = self._journal.stored_offset(channel)
-        return StoredTotals(stored.bundles, stored.events, channel.shortened)
-
     def _untold(self) -> Iterator[Channel]:
         for route, (told, _) in self._told.items():
             channel = self._journal.incoming[route]
-            if told is None or (told.bundles, told.shortened) != (
+            contents = channel.contents
+            if told is None or (told.bundles, told.readable, told.lost, told.retention) != (
                 max(channel.done, channel.floor.bundles),
-                channel.shortened,
+                contents.readable,
+                contents.lost,
+                contents.retention,
             ):
                 yield channel
 
@@ -165,8 +166,10 @@ class ChannelReceiver:
         for channel in self._untold():
             told, told_ms = self._told[channel.route]
             has_caught_up = (told.bundles if told else -1) < channel.theirs.bundles <= channel.done
-            if has_caught_up or mono_ms - told_ms >= STORED_REPORT_INTERVALS * self._rules.interval_ms:
-                held = self._held(channel)
+            has_fewer = told is not None and channel.contents.readable < told.readable
+            is_overdue = mono_ms - told_ms >= STORED_REPORT_INTERVALS * self._rules.interval_ms
+            if has_caught_up or has_fewer or is_overdue:
+                held = self._journal.stored_totals(channel)
                 self._told[channel.route] = held, mono_ms
                 return StoredReport(channel.id, held)
         return None

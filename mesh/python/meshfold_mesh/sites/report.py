@@ -14,6 +14,7 @@ from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.link_report import ChannelRow, LinkReport, LinkState, SiteBudget
 from meshfold_mesh.protocol.site_names import METADATA, address_of, mirror_of
+from meshfold_mesh.protocol.store import Retention
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.endpoint import BUDGET
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
@@ -30,12 +31,16 @@ from meshfold_mesh.sites.messages import (
 from meshfold_security import Header
 from meshfold_security.tunnel import check_statement, link_id
 
-__all__ = ("ChannelVerdict", "LinkVerdict", "describe", "status", "verify")
+__all__ = ("STORE", "STORING", "ChannelVerdict", "LinkVerdict", "describe", "status", "verify")
 
 #: The maximum ranges of differing events that are listed per route.
 RANGES_MAX: Final = 100
 
-Result = Literal["equal", "lagging", "shortened", "gaps", "differs"]
+#: The subject of a problem with the check of the store, and the first word of those with storing a route.
+STORE: Final = "store"
+STORING: Final = "storing"
+
+Result = Literal["equal", "lagging", "lost", "gaps", "differs"]
 
 
 class Digest(Record, frozen=True):
@@ -75,10 +80,15 @@ class ChannelVerdict(Record, frozen=True, kw_only=True):
     metadata: bool
     direction: Literal["in", "out"]
     result: Result
-    #: the events that were published at the sending site, and those that the receiving site can read until
-    #: `retention` ends
+    #: the events that were published at the sending site
     published: int
-    readable: int
+    #: those that the store of the receiving site has; None if that cannot be checked now
+    readable: int | None
+    #: those that it has removed because of `retention`, and those that it has lost or that were purged
+    expired: int
+    lost: int
+    #: that of the copy; None until the receiving site has declared it
+    retention: Retention | None
     ours: Digest
     theirs: SignedDigest
     missed: int
@@ -180,21 +190,22 @@ def _progress(site: str, journal: LinkJournal, channel: Channel) -> ChannelRow:
         lag_s=clamp(max(0, journal.lag_ms(channel))) / 1000,
         missed=clamp(_missed(channel)),
         skipped=clamp(channel.skipped),
-        kept_s=None if channel.shortened is None else clamp(channel.shortened.kept_s),
+        lost=clamp(channel.held.lost if channel.outgoing else channel.contents.lost),
         refused=channel.refused,
     )
 
 
 def verify(folder: LinkFolder) -> LinkVerdict:
-    """Compare what was published with what the receiving site has stored.
+    """Compare what was published with what the store of the receiving site has.
 
     The journal's frames are hashed again, and compared with the last statements that the remote site signed.
     Raises the same errors as `status`.
     """
     settings = folder.read()
     with open_journal(folder.journal) as journal:
-        routes = [_compare(settings, journal, channel) for channel in journal.channels]
-        doubts = _doubts(journal.totals, runs=folder.is_running())
+        runs = folder.is_running()
+        routes = [_compare(settings, journal, channel, runs=runs) for channel in journal.channels]
+        doubts = _doubts(journal.totals, runs=runs)
     return LinkVerdict(
         folder.site, {row.result for row in routes} == {"equal"} and not doubts, routes, doubts
     )
@@ -211,6 +222,14 @@ def _doubts(totals: LinkTotals, *, runs: bool) -> list[str]:
     ]
 
 
+def _is_store_checked(totals: LinkTotals, channel: Channel) -> bool:
+    """Return whether a running end would learn that the receiving site no longer has an event."""
+    if channel.outgoing and totals.offline:
+        return False
+    subjects = totals.their_problems if channel.outgoing else totals.problems
+    return not any(subject.partition(" ")[0] in (STORE, STORING) for subject in subjects)
+
+
 def _signed(settings: LinkSettings, statement: bytes) -> Offer | ChannelReceipt | None:
     with contextlib.suppress(FrameRejected):
         if statement:
@@ -219,7 +238,7 @@ def _signed(settings: LinkSettings, statement: bytes) -> Offer | ChannelReceipt 
     return None
 
 
-def _compare(settings: LinkSettings, journal: LinkJournal, channel: Channel) -> ChannelVerdict:
+def _compare(settings: LinkSettings, journal: LinkJournal, channel: Channel, *, runs: bool) -> ChannelVerdict:
     signed = _signed(settings, channel.statement.signed)
     theirs = signed.head if signed is not None and signed.channel == channel.id else ChannelOffset()
     differs = theirs != channel.theirs or journal.contradicts(channel, theirs)
@@ -240,17 +259,19 @@ def _compare(settings: LinkSettings, journal: LinkJournal, channel: Channel) -> 
         for gap in channel.gaps
         if isinstance(offer := _signed(settings, gap.offer), Offer)
     ]
-    stored = channel.held if channel.outgoing else journal.stored_offset(channel)
+    stored = journal.stored_totals(channel)
     sent = mark if channel.outgoing else max(theirs, mark, key=lambda head: head.bundles)
-    removed = 0 if channel.shortened is None else channel.shortened.removed
     has_all = theirs == mark and stored.bundles >= mark.bundles and not channel.unread
     return ChannelVerdict(
         route=Address.parse(address_of(channel.route)).short,
         metadata=channel.route.endswith(METADATA),
         direction="out" if channel.outgoing else "in",
-        result=_result(differs=differs, gaps=missed > 0, shortened=removed > 0, lagging=not has_all),
+        result=_result(differs=differs, gaps=missed > 0, lost=stored.lost > 0, lagging=not has_all),
         published=sent.events + channel.skipped + channel.unread,
-        readable=max(0, stored.events - channel.missed - removed),
+        readable=stored.readable if runs and _is_store_checked(journal.totals, channel) else None,
+        expired=max(0, stored.events - channel.missed - stored.readable - stored.lost),
+        lost=stored.lost,
+        retention=stored.retention and Retention(*msgspec.structs.astuple(stored.retention)),
         ours=Digest(mark.events, mark.digest.hex()),
         theirs=SignedDigest(theirs.events, theirs.digest.hex(), channel.statement.at_ms),
         missed=missed,
@@ -259,13 +280,13 @@ def _compare(settings: LinkSettings, journal: LinkJournal, channel: Channel) -> 
     )
 
 
-def _result(*, differs: bool, gaps: bool, shortened: bool, lagging: bool) -> Result:
+def _result(*, differs: bool, gaps: bool, lost: bool, lagging: bool) -> Result:
     if differs:
         return "differs"
     if gaps:
         return "gaps"
-    if shortened:
-        return "shortened"
+    if lost:
+        return "lost"
     return "lagging" if lagging else "equal"
 
 

@@ -49,9 +49,9 @@ class LinkRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     #: unless it sets its own
     priority: tuple[str, ...] = ()
     budget: Budget | None = None
-    #: how long events wait for the remote site, and how long received events are retained
+    #: how long events wait for the remote site, and how long the journal retains received events
     retention_s: float = 30 * 86_400
-    #: the size limit of each route in the journal, and of each incoming route at the broker
+    #: the size limit of each route in the journal
     retention_bytes: int = SIZE_BYTES
     #: the time between two statements
     interval_s: float = 1.0

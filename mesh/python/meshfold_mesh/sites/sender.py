@@ -101,8 +101,7 @@ class ChannelSender:
         self._offers = _Offers()
         #: this end's priority for the route, or else the peer's
         self.rank = self._own_rank = rules.rank(channel.route)
-        # The values of `latest` depend on their order. The exporter skips replaced ones instead.
-        self._newest_first = covered(rules.newest_first, address_of(channel.route)) and not channel.latest
+        self._may_reverse = covered(rules.newest_first, address_of(channel.route))
         self._receiver_full = False
         #: the bundles of the run that is being sent
         self._run = range(0)
@@ -125,13 +124,19 @@ class ChannelSender:
         return self._passed.ranges[0][1] >= self.channel.head.bundles
 
     @property
+    def _newest_first(self) -> bool:
+        # The values of `latest` depend on their order. The exporter skips replaced ones instead.
+        return self._may_reverse and not self.channel.latest
+
+    @property
     def _has_news(self) -> bool:
         channel = self.channel
         last = self._offers.last
-        return last is None or (last.head, last.skipped, last.unread) != (
-            channel.head,
-            channel.skipped,
-            channel.unread,
+        return last is None or (
+            (last.head, last.skipped, last.unread, last.replaced)
+            != (channel.head, channel.skipped, channel.unread, channel.replaced)
+            or (last.latest, last.has_history, last.retention)
+            != (channel.latest, channel.has_history, channel.retention)
         )
 
     @property
@@ -198,6 +203,8 @@ class ChannelSender:
             channel.skipped,
             channel.unread,
             channel.has_history,
+            channel.retention,
+            channel.replaced,
         )
         self._offers = _Offers(serial, self._offers.answered, offer, mono_ms)
         return offer

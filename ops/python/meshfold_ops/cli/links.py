@@ -213,9 +213,11 @@ def ls(call: Invocation) -> None:
 
 
 def _report_lines(link: LinkReport) -> list[str]:
+    from meshfold_security.identity import utc
+
     budget = f"; {link.spent_bytes:,} of the budget's {link.budget_bytes:,}" if link.budget_bytes else ""
     lines = [
-        f"{link.site}: {link.state}",
+        f"{link.site}: {link.state}" + (f", last heard {utc(link.heard_ms)}" if link.heard_ms else ""),
         f"  fingerprint {link.fingerprint}, ours {link.own_fingerprint}",
         f"  link {link.link}" + ", blind" * link.blind,
         (
@@ -226,7 +228,7 @@ def _report_lines(link: LinkReport) -> list[str]:
     lines += [
         f"  {row.direction:<3} {_channel(row)}: {row.delivered:,} delivered, {row.backlog:,} backlog,"
         f" {row.missed + row.skipped:,} missed, lag {row.lag_s:.1f} s"
-        + (f"; storage space limits retention to {row.kept_s:,} s" if row.kept_s is not None else "")
+        + (f"; {row.lost:,} purged or lost after their delivery" if row.lost else "")
         + (f"; {row.refused}" if row.refused else "")
         for row in link.routes
     ]
@@ -276,9 +278,12 @@ def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
             ours = row.ours
             theirs = row.theirs
             when = f"as of {utc(theirs.received_ms)}" if theirs.received_ms else "no statement yet"
+            readable = "store not checked" if row.readable is None else f"{row.readable:,} readable"
+            removed = f"{row.expired:,} expired, {row.lost:,} lost"
+            retained = "" if row.retention is None else f"; retained {row.retention.text}"
             lines += [
                 f"{link.site} {row.direction} {_channel(row)}: {row.result}",
-                f"  {row.published:,} published, {row.readable:,} readable",
+                f"  {row.published:,} published, {readable}, {removed}{retained}",
                 f"  here  {ours.digest[:16]} {ours.events:,} events, {row.missed:,} missed",
                 f"  there {theirs.digest[:16]} {theirs.events:,} events, {when}",
             ]
@@ -295,9 +300,10 @@ def verify(
     call: Invocation,
     site: Annotated[str | None, typer.Argument(help="site to verify; default: all sites")] = None,
 ) -> None:
-    """Verify the local frames against the digests that the other site signed.
+    """Compare what was published with what the receiving site can read.
 
-    Run this command on the machine that runs the links. If events differ, it lists them and exits with 1.
+    Run this command on the machine that runs the links. It also verifies the local frames against the digests
+    that the other site signed. It exits with 1 if events differ, or are missing and have not expired.
 
     Example: meshfold link verify
     """

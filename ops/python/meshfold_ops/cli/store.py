@@ -16,14 +16,13 @@ from meshfold_mesh.base.files import as_config_error
 from meshfold_mesh.base.sizes import parse_size
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import (
-    DURABLE_CHECK,
     DURABLE_SET_QUOTA,
     DURABLE_USAGE,
-    CheckStream,
     NodeUsage,
     SetQuota,
     StoreUsage,
 )
+from meshfold_mesh.protocol.store_check import DURABLE_CHECK, CheckStream
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import say

@@ -81,7 +81,7 @@ class DeclarationHandlers:
         self._catalog = catalog
         self._quotas = quotas
         self._request_work = request_work
-        self.rules = DeclarationRules(book, catalog.rules, request_work)
+        self.rules = DeclarationRules(book, catalog, request_work)
         #: held from reading a record until its successor is saved
         self.changing = asyncio.Lock()
         self._turns = FairSemaphore(1, slots_per_party=1)

@@ -27,10 +27,9 @@ from meshfold_mesh.protocol.store import DeclareRoute, Retention
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rules.secrecy import missing_secrecy_rule
 from meshfold_mesh.rules.verbs import advice
-from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.record_quotas import account_for
 from meshfold_mesh.voter.store.schemas import admit_schema
-from meshfold_mesh.voter.store.store_catalog import LIVE, RouteRecord
+from meshfold_mesh.voter.store.store_catalog import LIVE, RouteRecord, StoreCatalog
 from meshfold_security import GrantStore, Identity
 from meshfold_security.secrecy_rules import allowed_until
 
@@ -43,9 +42,10 @@ LIVE_SCHEMAS_MAX: Final = 3
 class DeclarationRules:
     """Computes records. The caller has checked that the sender may publish, and saves the result."""
 
-    def __init__(self, book: GrantStore, rules: RulesLog, request_work: RequestWork) -> None:
+    def __init__(self, book: GrantStore, catalog: StoreCatalog, request_work: RequestWork) -> None:
         self._book = book
-        self._rules = rules
+        self._catalog = catalog
+        self._rules = catalog.rules
         self._request_work = request_work
 
     def record(
@@ -114,12 +114,10 @@ class DeclarationRules:
         account = account_for(address.text, sender.name)
         stored = known if known is not None and known.delivery != LIVE else None
         schemas, outline = self._schemas(sender, query, known, is_used)
-        retention = Retention(*structs.astuple(query.retention))
-        if stored is not None:
-            retention = stored.retention if stored.pinned else stored.retention.longest(retention)
+        wanted = Retention(*structs.astuple(query.retention))
         record = RouteRecord(
             query.delivery,
-            retention,
+            self._retention(address, query.delivery, wanted, stored),
             query.secrecy,
             b"" if query.delivery == LIVE else os.urandom(32) if stored is None else stored.secret,
             account if known is None else known.founder,
@@ -132,6 +130,7 @@ class DeclarationRules:
             large_schema_id=query.large_schema_id or b"",
             author=account,
             has_one_writer=known is None or known.has_one_writer,
+            home_retention=wanted if is_mirror(query.route) else None,
         )
         if known is None:
             return record
@@ -140,6 +139,17 @@ class DeclarationRules:
             record = structs.replace(record, payer=known.payer)
         as_before = structs.replace(record, author=known.author)
         return as_before if structs.replace(as_before, token=known.token) == known else record
+
+    def _retention(
+        self, address: Address, delivery: str, wanted: Retention, stored: RouteRecord | None
+    ) -> Retention:
+        """Only this site's operators shorten a retention, so no writer and no other site can erase events."""
+        if stored is not None and stored.pinned:
+            return stored.retention
+        is_copy = is_mirror(address.text) and delivery != "latest"
+        if is_copy and (by_rules := self._catalog.copy_retention(address.variant)) is not None:
+            return by_rules
+        return wanted if stored is None else stored.retention.longest(wanted)
 
     def _schemas(
         self,
@@ -221,7 +231,14 @@ def _check_fits(
     """Reject what no writer may change, because the route has stored events."""
     stored_with = _storage_text(known.delivery)
     declared_with = _storage_text(query.delivery)
-    if stored_with != declared_with and known.delivery != LIVE and not is_mirror(query.route):
+    if stored_with != declared_with and known.delivery != LIVE:
+        if is_mirror(query.route):
+            raise WiringError(
+                f"{address.short} is stored {stored_with}, but its site now declares it {declared_with}",
+                fix=f"run `meshfold route purge {address.short}` at the receiving site",
+                item=address.short,
+                because="conflict",
+            )
         fix = "declare it as it is stored, or remove its events with `meshfold route purge`"
         raise _conflict(sender, address, known, WiringError, stored_with, declared_with, fix)
     if known.election not in ("", token.election):

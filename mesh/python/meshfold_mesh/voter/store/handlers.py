@@ -24,6 +24,7 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.enrolment.link_grants import carried, carries
+from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -42,7 +43,6 @@ from meshfold_mesh.protocol.purge import (
 from meshfold_mesh.protocol.route_statements import RouteStatement
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of
 from meshfold_mesh.protocol.store import (
-    DURABLE_CHECK,
     DURABLE_DECLARE,
     DURABLE_DRY_RUN,
     DURABLE_FOLLOW,
@@ -57,8 +57,6 @@ from meshfold_mesh.protocol.store import (
     DURABLE_TRIM,
     DURABLE_WRITER_ADDED,
     WRITERS_TOLD_MAX,
-    CheckResponse,
-    CheckStream,
     DeclareResponse,
     DeclareRoute,
     FollowResponse,
@@ -81,6 +79,7 @@ from meshfold_mesh.protocol.store import (
     TrimResponse,
     Writer,
 )
+from meshfold_mesh.protocol.store_check import DURABLE_CHECK, CheckResponse, CheckStream, MirrorState
 from meshfold_mesh.protocol.stored_chunks import DURABLE_CHUNK, ChunkWriter, FetchChunk, chunk_id
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
@@ -611,7 +610,20 @@ class StoreHandlers:
         for entry in query.entries:
             if entry.route not in lost and await ledger.lacks(entry.route, entry.seq, entry.digest):
                 lost.append(entry.route)
-        return CheckResponse(head.generation, lost, counted.seq, ledger.saved_seq)
+        routes = [entry.route for entry in query.entries] + [
+            route
+            for route in query.mirrors
+            if self._trust.book.probe(sender.tag, Action.OWN, parse_address(route)).allowed
+        ]
+        mirrors = {route: self._mirror_state(ledger, route, sender) for route in dict.fromkeys(routes)}
+        return CheckResponse(head.generation, lost, counted.seq, ledger.saved_seq, mirrors)
+
+    def _mirror_state(self, ledger: Ledger, address: str, writer: Identity) -> MirrorState:
+        tombstone = self._catalog.tombstone(address, writer.tag)
+        purged_seq = 0 if tombstone is None else tombstone.end_seq_in(ledger.head.generation)
+        if (record := ledger.routes.get(address)) is None:
+            return MirrorState(None, 0, purged_seq)
+        return MirrorState(record.retention, ledger.usage(address).floor_seq, purged_seq)
 
     async def prove(self, sender: Identity, query: ProofQuery) -> Proof:
         """Handle `durable_prove`: the writer of an entry, and the attestation that should name it."""

@@ -58,6 +58,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         writers=len(usage.last_entries),
         lacks_positions=bool(usage.appenders) or usage.recorded.lacks_abandoned_rows,
         compacted=usage.compacted,
+        replaced_seq=max(usage.compacted.seq, usage.replaced_seq, usage.floor_seq - 1),
     )
 
 
@@ -221,6 +222,7 @@ class StoredRoutes:
                 return RoutePage(listed, more=True)
             if (record := self._catalog.route(address)) is not None:
                 state = self._state_of_single(address, query.layouts) if query.states else None
-                listed.append(ListedRoute(address, record.delivery, record.secrecy, state))
+                retention = record.home_retention or record.retention
+                listed.append(ListedRoute(address, record.delivery, record.secrecy, state, retention))
                 extents += len(state.layout.extents) if state and state.layout else 0
         return RoutePage(listed, more=False)

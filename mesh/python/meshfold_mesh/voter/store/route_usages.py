@@ -148,8 +148,10 @@ class RouteUsages:
             record = self._routes[address]
             if now_ns and usage.expire_rows(record.retention, now_ns):
                 self.unsaved.add(address)
-            # A link cannot read what the snapshots in a mirror include. A mirror has no age limit instead.
-            keeps_latest = record.delivery == HISTORY_AND_LATEST and not is_mirror(address)
+            # The entries of a mirror are larger, so its values could exceed a limit that suffices at home.
+            keeps_latest = record.delivery == HISTORY_AND_LATEST or (
+                record.delivery == "latest" and is_mirror(address)
+            )
             if usage.expire(record.retention, now_ns, keeps_latest=keeps_latest):
                 usage.expired_before_link = {
                     site: usage.expired_before_link.get(site, expired)
@@ -187,12 +189,17 @@ class RouteUsages:
         await self._save_floor(address)
 
     async def record_snapshot(self, query: TrimRequest, address: str) -> None:
-        """Record a snapshot of latest values. Unless the route has a history, remove what it includes."""
+        """Record a snapshot of latest values.
+
+        Unless the route has a history or is a mirror, remove what it includes.
+        """
         usage = self.of(address)
         usage.snapshot_epochs = max(usage.snapshot_epochs, query.key_epochs)
-        if self._routes[address].delivery != HISTORY_AND_LATEST:
+        if is_mirror(address):
+            usage.replaced_seq = max(usage.replaced_seq, query.before_seq - 1)
+        elif self._routes[address].delivery != HISTORY_AND_LATEST:
             return await self.trim(address, query.before_seq)
-        if query.before_seq - 1 > usage.compacted.seq:
+        elif query.before_seq - 1 > usage.compacted.seq:
             usage.compacted = StreamOffset(query.before_seq - 1, query.stored_ns)
         self._unscheduled.add(address)
         await self.expire({address}, 0)

@@ -17,7 +17,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, reduce
 from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -119,6 +119,8 @@ class RouteRecord(msgspec.Struct, frozen=True):
     author: str = ""
     #: whether only the founder, and nodes that replace it, have declared the route
     has_one_writer: bool = False
+    #: for a mirror: the retention of the route at its own site
+    home_retention: Retention | None = None
 
     def has_current_schema(self, query: DeclareRoute) -> bool:
         """Return whether a writer declares the latest schema."""
@@ -390,6 +392,15 @@ class StoreCatalog:
         """When a site was removed; 0 if it is linked or unknown."""
         record = LinkRegistry(self._log).site(site)
         return 0 if record is None else record.removed_ms
+
+    def copy_retention(self, site: str) -> Retention | None:
+        """The retention that the rules set for the mirrors of a site. Of several links, the longest wins."""
+        rules = self.rules.current
+        record = LinkRegistry(self._log).site(site)
+        direct = None if record is None else rules.link_to(site, record.link)
+        tables = (table for table in rules.links if table is direct or site in table.origins)
+        retentions = [table.copy_retention for table in tables if table.copy_retention is not None]
+        return reduce(Retention.longest, retentions) if retentions else None
 
     def dated_revocations(self) -> set[bytes]:
         """The links and keys for which that was saved."""

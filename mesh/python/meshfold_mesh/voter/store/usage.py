@@ -117,6 +117,9 @@ class RouteUsage(msgspec.Struct):
     #: which it is named; and the timestamp of that statement.
     offline_writers: list[tuple[ExpiredWriter, int]] = []
     offline_writers_hlc: int = 0
+    #: Takes the place of `compacted` in a mirror. Readers must not skip to it, because earlier entries may
+    #: have values of an earlier mesh with the same site name
+    replaced_seq: int = 0
 
     @property
     def lacks_expected(self) -> bool:
@@ -287,12 +290,12 @@ class RouteUsage(msgspec.Struct):
     def expire(self, retention: Retention, now_ns: int, *, keeps_latest: bool = False) -> bool:
         """Raise the floor above the spans that are beyond the retention. Return whether there were any.
 
-        :param keeps_latest: whether the entries after `compacted` stay in any case
+        :param keeps_latest: whether the entries after `compacted` and `replaced_seq` stay in any case
         """
         before = self.floor_seq
         while self.spans:
             oldest = self.spans[0]
-            if keeps_latest and oldest.entry_seq > self.compacted.seq:
+            if keeps_latest and oldest.entry_seq > max(self.compacted.seq, self.replaced_seq):
                 break
             has_enough = retention.events is not None and self.events - oldest.events >= retention.events
             if not has_enough and not _is_too_old(oldest.last_ns, now_ns, retention):

@@ -1,0 +1,78 @@
+"""The query with which a link has the voters check the stream, and learns what its mirrors still have."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, Count, Record
+from meshfold_mesh.protocol.paging import RouteName
+from meshfold_mesh.protocol.store import Retention
+
+__all__ = (
+    "CHECKED_MAX",
+    "DURABLE_CHECK",
+    "MIRRORS_CHECKED_MAX",
+    "CheckResponse",
+    "CheckStream",
+    "ExpectedEntry",
+    "MirrorState",
+)
+
+#: The maximum entries that one stream check looks for.
+CHECKED_MAX: Final = 1024
+#: The maximum mirrors without such an entry whose states it returns.
+MIRRORS_CHECKED_MAX: Final = 128
+
+
+class ExpectedEntry(Record, frozen=True):
+    """An entry that should be in the stream."""
+
+    route: str
+    seq: Count
+    digest: bytes
+
+
+class CheckStream(Record, frozen=True):
+    """The query `durable_check`, sent by a link: check the stream now, and look for these entries."""
+
+    entries: Annotated[list[ExpectedEntry], msgspec.Meta(max_length=CHECKED_MAX)]
+    #: the addresses of further mirrors whose states the sender needs
+    mirrors: Annotated[list[RouteName], msgspec.Meta(max_length=MIRRORS_CHECKED_MAX)] = []
+
+
+class MirrorState(Record, frozen=True):
+    """What the store still has of a mirror."""
+
+    #: None if the mirror has no declaration
+    retention: Retention | None
+    #: the entries before this number have expired
+    floor_seq: Count
+    #: those before this number were purged
+    purged_seq: Count
+
+
+class CheckResponse(Record, frozen=True):
+    """The result of a `CheckStream` query."""
+
+    generation: str
+    #: the routes that are missing one of the entries
+    lost: list[str]
+    #: the current leader detects the loss of entries up to the first number, and any later leader up to the
+    #: second
+    counted_seq: int
+    saved_seq: int
+    #: by address: the `mirrors` and the routes of the `entries`, if the sender may store them
+    mirrors: dict[str, MirrorState] = {}
+
+
+DURABLE_CHECK: Final = Call(
+    "durable_check",
+    CheckStream,
+    CheckResponse,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
