@@ -5,7 +5,7 @@ This module uses no network and no clock.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -64,15 +64,19 @@ class AppliedCommands(msgspec.Struct, array_like=True):
         inherited.gaps.include(commands.gaps for commands in old)
         return inherited
 
-    def start_at(self, time_ns: int | None) -> None:
+    def start_at(self, time_ns: int | None, inputs: Iterable[Route[Any]]) -> None:
         """Have a new consumer skip the events before an event time, if there is one. Idempotent."""
         self.skip_rules = [rule for rule in self.skip_rules if not rule.is_start]
         if time_ns is not None:
-            self.skip_rules.append(SkipRule(ReaderOffset(since_ns=END_OF_TIME_NS), time_ns, is_counted=True))
+            remote = [route.address for route in inputs if route.addr.site is not None]
+            offset = ReaderOffset(since_ns=END_OF_TIME_NS)
+            self.skip_rules.append(SkipRule(offset, time_ns, is_counted=True, awaited=remote))
 
     def expire_skip_rules(self, now_ns: int) -> None:
-        """Record that the task has caught up. Only a `since` in the future still applies."""
-        self.skip_rules = [rule for rule in self.skip_rules if rule.is_start and rule.before_ns > now_ns]
+        """Record that the task has caught up. A `since` still applies until its inputs have reached it."""
+        self.skip_rules = [
+            rule for rule in self.skip_rules if rule.is_start and (rule.before_ns > now_ns or rule.awaited)
+        ]
 
     def update_skip_rules(self, command: ConsumerCommand, processed: ReaderOffset | None = None) -> None:
         """Apply a seek or a reset to the skip rules.

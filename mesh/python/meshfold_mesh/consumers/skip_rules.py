@@ -31,6 +31,9 @@ class SkipRule(msgspec.Struct, array_like=True):
     is_counted: bool = False
     #: The addresses of the inputs to which it applies. Empty means all.
     inputs: list[str] = []
+    #: For a `since`: the addresses of the inputs from other sites that have had no event from that time on.
+    #: Their links may still deliver a backlog, so the consumer has not caught up with them.
+    awaited: list[str] = []
 
     @property
     def is_start(self) -> bool:
@@ -70,10 +73,15 @@ def uncovered(offset: ReaderOffset, batch: Batch) -> set[int]:
 def skipped_numbers(
     rules: Sequence[SkipRule], batch: Batch, events: Sequence[Event[Any]]
 ) -> tuple[set[int], int]:
-    """Return the sequence numbers of the events to skip, and how many of them count as `skipped`."""
+    """Return the sequence numbers of the events to skip, and how many of them count as `skipped`.
+
+    It also updates `SkipRule.awaited`.
+    """
     silent: set[int] = set()
     counted: set[int] = set()
     for rule in rules:
+        if rule.awaited and any(event.time >= rule.before_ns for event in events):
+            rule.awaited = [text for text in rule.awaited if not parse_address(text).covers(batch.route.addr)]
         if rule.applies_to(batch.route) and (numbers := covered(rule.offset, batch)):
             (counted if rule.is_counted else silent).update(
                 event.seq for event in events if event.time < rule.before_ns and event.seq in numbers

@@ -118,7 +118,7 @@ class HandlerInputs:
         self._read = ReaderOffset.decode(self._start.encode())
         self._is_new = offset is None
         if self._is_new:
-            self._state.commands.start_at(self._options.start.event_time_ns)
+            self._state.commands.start_at(self._options.start.event_time_ns, [self._route])
         self._seeker = Seeker.of(self._options.reading()) if offset is None else None
         #: whether an earlier run may have delivered the next events
         self.redelivers = not exact

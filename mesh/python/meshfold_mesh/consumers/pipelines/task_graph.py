@@ -199,7 +199,7 @@ class TaskGraph:
         since_ns = None if self.spec.start is None else self.spec.start.position.event_time_ns
         backfills = since_ns is not None and self.spec.backfills
         self.head.backfill = Rewind(ReaderOffset(), now_ns, since_ns) if backfills else None
-        self.commands.start_at(None if backfills else since_ns)
+        self.commands.start_at(None if backfills else since_ns, self.spec.inputs)
 
     def has_results_since(self, time_ns: int) -> bool:
         """Return whether each output whose state this run rebuilds has reached an event time."""

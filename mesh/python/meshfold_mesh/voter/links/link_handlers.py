@@ -40,6 +40,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.policy.enrol_keys import FIRST_ID
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.state.link_registry import IssuedToken, LinkRegistry
+from meshfold_mesh.voter.store.retirements import GRACE_MS
 from meshfold_security import GrantStore, Identity, Issuer
 from meshfold_security.key_tree import path_of
 from meshfold_security.link_keys import check_endorsement, endorse, link_seed, token_secret
@@ -52,6 +53,9 @@ TOKENS_MAX: Final = 1024
 EARLIER_MAX: Final = 8
 #: The maximum sites that a warning names. The others follow when these have new keys.
 LISTED_MAX: Final = 12
+#: Another mesh takes the name of a removed site only after this time, in which the voters end the origins of
+#: that site. Otherwise windows would wait for them.
+SUCCESSOR_MS: Final = GRACE_MS + 3000
 
 
 def require_link_node(book: GrantStore, sender: Identity) -> None:
@@ -273,6 +277,9 @@ class LinkHandlers:
     async def _record(self, sender: Identity, table: LinkTable, site: LinkedSite) -> SiteRow:
         self._check_name(table, site)
         known = self._registry.site(site.name)
+        if known is not None and known.card.fingerprint != site.card.fingerprint:
+            left_ms = known.removed_ms + SUCCESSOR_MS - self._clock.now_ms()
+            await asyncio.sleep(min(max(0, left_ms), SUCCESSOR_MS) / 1000)
         earlier = () if known is None else (*known.earlier_fingerprints, known.card.fingerprint)
         others = [
             fingerprint for fingerprint in dict.fromkeys(earlier) if fingerprint != site.card.fingerprint

@@ -21,7 +21,7 @@ from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.voter_entries import VoterEntries
 from meshfold_security import Identity
 
-__all__ = ("DAY_MS", "ROUTES_MAX", "RetirementWriter")
+__all__ = ("DAY_MS", "GRACE_MS", "ROUTES_MAX", "RetirementWriter")
 
 #: The first entry follows the retirement by this long, because the writer has to learn of that first.
 GRACE_MS: Final = 3000
