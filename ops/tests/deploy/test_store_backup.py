@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from mesh.tests.support.storing import BLOBS, COUNTS, POLL_S, restart_server, st
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.mesh import LocalMesh, Node
 from meshfold_ops.cli.app import run_command
+from meshfold_ops.deploy.store_backup import restore_store
 
 pytestmark = pytest.mark.slow
 
@@ -50,9 +53,10 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
         # The server looks for its old stream only once, and not while it applies a request of a voter.
         await until(lambda: "orphaned stream" in (mesh.state_dir / "server" / "log").read_text())
         async with mesh.node("hub") as hub:
+            await has_counts(hub, stored=0, lost=20)
             (cut_off := tmp_path / "cut-off").write_bytes(file.read_bytes()[:-300])
             assert await store_command(mesh, "restore", str(cut_off), "--yes") != 0
-            await has_counts(hub, stored=0, lost=20)
+            assert (await state_of(hub, COUNTS)).lost_events == 20
             assert await store_command(mesh, "restore", str(file), "--yes") == 0, capsys.readouterr().err
             await has_counts(hub, stored=20, lost=0)
             # Each query reads from a random replica.
@@ -80,3 +84,31 @@ async def test_the_voters_know_of_a_restore_when_the_command_returns(
         assert json.loads(capsys.readouterr().out) == saved != {"messages": 0}
         past = await hub.history(COUNTS)
         assert (len(past), past.gaps) == (20, ())
+
+
+class StallingFile(io.BytesIO):
+    """Its first chunk takes longer to read than the server waits for one."""
+
+    has_stalled = False
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        if not self.has_stalled:
+            self.has_stalled = True
+            threading.Event().wait(6)
+        return super().read(size)
+
+
+async def test_a_restore_repeats_an_upload_that_the_server_has_abandoned(
+    mesh: LocalMesh, tmp_path: Path
+) -> None:
+    file = tmp_path / "store.backup"
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            await store(edge, edge.share(COUNTS), range(20))
+        assert await store_command(mesh, "backup", str(file)) == 0
+        restart_server(mesh)
+        await has_counts(hub, stored=0, lost=20)
+        await asyncio.to_thread(
+            asyncio.run, restore_store(hub.admin.context, StallingFile(file.read_bytes()))
+        )
+        await has_counts(hub, stored=20, lost=0)

@@ -50,20 +50,14 @@ def test_the_engine_agrees_with_the_oracle_for_seeds_that_have_failed(seed: int)
 
 
 @pytest.mark.parametrize(
-    "seed",
+    ("seed", "with_rewinds"),
     [
-        pytest.param(seed, marks=pytest.mark.slow if seed in (1, 5) else pytest.mark.soak)
-        for seed in MESH_SEEDS
+        pytest.param(*case, marks=pytest.mark.slow if case in ((1, False), (5, False)) else pytest.mark.soak)
+        for case in product(MESH_SEEDS, (False, True))
     ],
 )
-def test_a_mesh_agrees_with_the_oracle(seed: int) -> None:
-    check(seed, in_mesh=True)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("seed", MESH_SEEDS)
-def test_a_rewind_in_a_mesh_agrees_with_the_oracle(seed: int) -> None:
-    check(seed, in_mesh=True, with_rewinds=True)
+def test_a_mesh_agrees_with_the_oracle(seed: int, with_rewinds: bool) -> None:
+    check(seed, in_mesh=True, with_rewinds=with_rewinds)
 
 
 @pytest.mark.parametrize(

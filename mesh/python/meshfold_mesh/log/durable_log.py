@@ -19,14 +19,14 @@ from meshfold_core.errors import (
     StoreDamaged,
     WiringError,
 )
-from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.base.converters import outline_of, sent_description
+from meshfold_mesh.base.converters import sent_description
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.log.client.acknowledgement_client import AcknowledgementClient
+from meshfold_mesh.log.client.declarations import declaration_of, warn_of_other_retention
 from meshfold_mesh.log.client.earlier_keys import EarlierKeys
 from meshfold_mesh.log.client.entry_reader import RETRY_S, EntryReader
 from meshfold_mesh.log.client.jetstream import JetStream
@@ -62,7 +62,6 @@ from meshfold_mesh.log.reading.unread_events import (
 )
 from meshfold_mesh.log.supersessions import KnownSupersessions
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.consumer_names import CHANGELOGS
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.route_claims import parse_address
@@ -71,10 +70,9 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.acknowledgements import AcknowledgeRequest, AcknowledgingPartitions
 from meshfold_mesh.protocol.call import NOTHING, Empty
-from meshfold_mesh.protocol.declarations import LookedUpRoute
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.purge import DURABLE_TOMBSTONE, TombstoneQuery, TombstoneResponse
-from meshfold_mesh.protocol.site_names import account_of, is_mirror
+from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
     DURABLE_DRY_RUN,
@@ -99,7 +97,6 @@ from meshfold_mesh.protocol.store import (
     RouteStateQuery,
     StreamOffset,
     TrimRequest,
-    WantedRetention,
     list_routes,
 )
 from meshfold_mesh.rpc.requester import Requester
@@ -117,8 +114,6 @@ INLINE_BYTES_MAX: Final = 640 * 1024
 DECLARING_MAX: Final = 16
 #: The maximum overhead of an entry in the stream, beyond its route's address and its data.
 ENTRY_OVERHEAD_BYTES: Final = 384
-
-_log = get_logger("meshfold.mesh")
 
 
 @dataclass
@@ -238,13 +233,13 @@ class DurableLog:
         """
         await self._connection.wait_for_login()
         await self._rule.declare_keys(route)
-        query = _declaration_of(route, delivery, retention, token, must_match=must_match)
+        query = declaration_of(route, delivery, retention, token, must_match=must_match)
         appends = route.address in self.appended
         return await self._declare(structs.replace(query, appends=appends, membership=self._me.membership))
 
     async def dry_run(self, route: Route[Any], delivery: str, retention: Retention) -> None:
         """Raise the error that `declare` would raise, and change nothing."""
-        await self._voters.ask(DURABLE_DRY_RUN, _declaration_of(route, delivery, retention, None))
+        await self._voters.ask(DURABLE_DRY_RUN, declaration_of(route, delivery, retention, None))
 
     async def _declare(self, query: DeclareRoute) -> DeclareResponse:
         async with self._local.declaring:
@@ -252,7 +247,7 @@ class DurableLog:
         if declared.quota is not None:
             self._quota_tracker(query.route).learn(declared.quota)
         if query.route not in self._declared and not query.must_match:
-            _warn_of_other_retention(query, declared)
+            warn_of_other_retention(query, declared)
         self._declared[query.route] = structs.replace(query, must_match=True), declared
         self.watch.declared(declared.generation)
         return declared
@@ -776,32 +771,3 @@ class DurableLog:
 
 def _stored_bytes(route: Route[Any], size_bytes: int) -> int:
     return ENTRY_OVERHEAD_BYTES + len(route.address) + size_bytes
-
-
-def _warn_of_other_retention(query: DeclareRoute, declared: DeclareResponse) -> None:
-    kept = declared.retention
-    differs = kept is not None and structs.astuple(kept) != structs.astuple(query.retention)
-    if kept is not None and differs and not (query.route.startswith(CHANGELOGS) or is_mirror(query.route)):
-        _log.warning(
-            "%s is retained %s, and not %s; `meshfold route retention` changes that",
-            Address.parse(query.route).short,
-            kept.text,
-            query.retention.text,
-        )
-
-
-def _declaration_of(
-    route: Route[Any], delivery: str, retention: Retention, token: Token | None, *, must_match: bool = False
-) -> DeclareRoute:
-    description = sent_description(route.schema)
-    return DeclareRoute(
-        route.address,
-        delivery,
-        WantedRetention(*structs.astuple(retention)),
-        description or outline_of(route.schema.descriptor()),
-        route.secrecy,
-        token="" if token is None else str(token),
-        proof=b"" if token is None else token.proof,
-        large_schema_id=None if description else route.schema.id,
-        must_match=must_match or isinstance(route, LookedUpRoute),
-    )

@@ -215,7 +215,7 @@ async def _upload(client: _Client, head: _Head, file: IO[bytes]) -> int:
     # A cluster removes the stream of a failed upload by its name and with a delay, which would hit this one.
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CLEANUP_S):
-            while await client.streams(hidden):
+            while await client.streams(hidden):  # noqa: ASYNC110 - the server sends no notification
                 await asyncio.sleep(POLL_S)
     for unfinished in await client.streams(hidden):
         await client.call(f"DELETE.{unfinished}")
