@@ -94,12 +94,15 @@ class SiteFrames:
 
     def with_offline_max(self, batch: Batch) -> Batch:
         """Add how long results wait for its site to the first batch of a producer in each hour."""
-        if (
-            batch.states is None
-            or batch.states[0].stored_ns // HOUR_NS == batch.states[1].stored_ns // HOUR_NS
-        ):
+        if batch.states is None:
             return batch
-        content = Report().waits(self._offline_max_ns[batch.route.addr.variant]).encode()
+        before, after = batch.states
+        offline_max_ns = self._offline_max_ns[batch.route.addr.variant]
+        # A graph would give up a producer that returns after a longer time, before it has heard of it.
+        is_returning = before.hlc and ((after.hlc - before.hlc) >> 16) * 10**6 > offline_max_ns
+        if before.stored_ns // HOUR_NS == after.stored_ns // HOUR_NS or is_returning:
+            return batch
+        content = Report().waits(offline_max_ns).encode()
         return msgspec.structs.replace(batch, reports=((batch.producer, content),))
 
     @staticmethod
