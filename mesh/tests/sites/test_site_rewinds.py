@@ -168,9 +168,15 @@ async def test_a_rewind_at_the_centre_may_precede_the_recomputed_results(
         await ship.rewind(minute=75)
         ship.on_reading = int
         assert await values(office, ship.copy) == [9, 2, 1]
+        # The ship may be lost before the replacements of the last two results have crossed.
+        (gap,) = (await office.history(ship.copy)).gaps
+        minutes = [((time_ns or 0) / 1e9 - START.timestamp()) / 60 for time_ns in (gap.since, gap.until)]
+        assert 60 < minutes[0] <= 91
+        assert 120 < minutes[1] <= 121
         await apply_fix(centre)
         assert await values(office, TOTALS) == [11]
     await wait_for_values(centre, office, TOTALS, [11, 102, 132])
+    assert not (await office.history(ship.copy)).gaps
     assert not any(event.taints for event in (await office.history(HOURS))[:1])
     assert not (await centre.status()).problems
 

@@ -56,7 +56,14 @@ def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOr
     text += " and others" if len(origins) > ORIGINS_NAMED_MAX else ""
     fix = (
         "if the producer is offline, wait: its events still count for eight days, or for its `offline_max`."
-        " If it is publishing, correct its clock. If it is gone for good, run `meshfold node retire NAME`"
+        " If it is publishing, correct its clock. If it is gone for good, run "
+    )
+    sites = sorted({origin.route.partition("@")[2] for origin in origins[:ORIGINS_NAMED_MAX]})
+    fix += " or ".join(
+        f"`meshfold node retire NAME` at {site}, or `meshfold link rm {site}` if that whole site is lost"
+        if site
+        else "`meshfold node retire NAME`"
+        for site in sites
     )
     if idle := [origin for origin in origins if origin.age_ms is not None]:
         age_ms = max(origin.age_ms or 0 for origin in idle if origin.route == idle[0].route)

@@ -58,6 +58,23 @@ class HistoryGaps(msgspec.Struct, array_like=True):
     #: times
     unusable: dict[str, tuple[int, Int64, Int64]] = {}
     reported: ReportedGaps = msgspec.field(default_factory=ReportedGaps)
+    #: By the text of another site's route: the first and the last time of the results that a rewind has
+    #: superseded, and the last time of the others.
+    superseded: dict[str, tuple[Int64, Int64]] = {}
+    current_ns: dict[str, Int64] = {}
+
+    def record_version(self, batch: Batch, superseded_ns: int) -> None:
+        """Record whether a batch of another site is superseded. A link may never bring its replacement."""
+        route = batch.route.text
+        *_, first_ns, last_ns = batch_times(batch.meta)
+        if first_ns < superseded_ns:
+            self.current_ns[route] = max(
+                min(last_ns, superseded_ns - 1), self.current_ns.get(route, first_ns)
+            )
+        if last_ns >= superseded_ns:
+            since_ns = max(superseded_ns, first_ns)
+            known = self.superseded.get(route, (since_ns, last_ns))
+            self.superseded[route] = min(known[0], since_ns), max(known[1], last_ns)
 
     def record_read(self, batch: Batch, last: Event[Any] | None = None) -> None:
         """Record the events of a batch, or those up to `last`."""
@@ -121,6 +138,11 @@ class HistoryGaps(msgspec.Struct, array_like=True):
                 )
         return offset
 
+    def _unreplaced(self) -> Iterator[Gap]:
+        for route, (first_ns, last_ns) in self.superseded.items():
+            if (replaced_ns := self.current_ns.get(route, first_ns - 1)) < last_ns:
+                yield Gap(route, "lost", None, max(first_ns, replaced_ns + 1), last_ns)
+
     def gaps(self, states: Mapping[str, RouteState], since_ns: int) -> Iterator[Gap]:
         """Yield all gaps.
 
@@ -136,6 +158,7 @@ class HistoryGaps(msgspec.Struct, array_like=True):
                 yield Gap(route, "lost", None, None, None)
             if since_ns:
                 yield Gap(route, "no_key", None, None, since_ns)
+        yield from self._unreplaced()
         for route, unusable in self.unusable.items():
             yield Gap(route, "schema", *unusable)
         lost = Counter({Address.parse(text).short: state.lost_events for text, state in states.items()})

@@ -164,6 +164,8 @@ class HistoryReader:
         self._count(final)
         self._withheld.record(events)
         seen.record_read(batch, last)
+        if batch.route.addr.site is not None:
+            seen.record_version(batch, self._scanner.log.supersessions.superseded_ns(batch))
         for event in unusable:
             if last is None or event.seq < last.seq:
                 seen.record_unusable(event)
