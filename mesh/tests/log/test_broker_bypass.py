@@ -70,7 +70,7 @@ async def test_a_second_writer_ends_it_without_loss_or_duplicates(
     line: Line, monkeypatch: pytest.MonkeyPatch, is_notified: bool
 ) -> None:
     if not is_notified:
-        monkeypatch.setattr(VoterServices, "_notify_writer", lambda *_: asyncio.sleep(0))
+        monkeypatch.setattr(VoterServices, "_notify", lambda *_: asyncio.sleep(0))
     mesh = line.mesh
     edge, spare = await mesh.start(("edge", line.app), "spare")
     assert await line.copies_of(edge, 1, 2) == 1
