@@ -72,6 +72,11 @@ class Requester:
         """See `NatsTransport.delay_s`."""
         return self._connection.transport.delay_s
 
+    @property
+    def reconnects(self) -> int:
+        """The number of times that the connection to the broker was re-established."""
+        return self._connection.transport.counters().get("reconnects", 0)
+
     async def ask(
         self,
         recipient: Identity,

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import (
     MeshfoldError,
     NoQuorum,
@@ -94,8 +95,32 @@ class VoterClient:
     ) -> ResponseT:
         if self.answers_itself and self._me.is_ours(voter):
             return await self._responder.answer_self(call, request)
+        delay_s = self._requester.delay_s
+        if not delay_s:
+            return await self._send(voter, call, request, timeout_s, prove)
         # A response that is queued behind entries is not lost, and a retry would only lengthen the queue.
-        timeout_s += self._requester.delay_s
+        # A reconnect discards that queue, so the longer timeout ends with the connection.
+        reconnects = self._requester.reconnects
+        async with Subtasks() as subtasks:
+            sending = subtasks.start(self._send(voter, call, request, timeout_s + delay_s, prove))
+            while True:
+                await asyncio.wait([sending], timeout=timeout_s)
+                if sending.done():
+                    return sending.result()
+                if self._requester.reconnects != reconnects:
+                    raise TransportTimeout(
+                        f"the connection was lost before {voter.name} responded to `{call.name}`;"
+                        " the request may have been executed"
+                    )
+
+    async def _send(
+        self,
+        voter: Identity,
+        call: Call[RequestT, ResponseT],
+        request: RequestT,
+        timeout_s: float,
+        prove: Prove[RequestT] | None,
+    ) -> ResponseT:
         # A login that allows the voter list also allows the subjects of the voters.
         as_voter = self._voter_list.subscribed
         if prove is not None:
