@@ -21,6 +21,7 @@ from meshfold.actors import ByteStream
 from meshfold.testing import SimulatedMesh
 from meshfold_core.model.failure_policy import Skip
 from meshfold_core.operators.key_state import KeyState
+from meshfold_core.operators.state_changes import StateChanges
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
@@ -283,6 +284,38 @@ async def test_the_dead_letter_of_an_actor_with_a_queue_is_redriven_to_it_alone(
     assert await job.reasons() == ["the actor a1: ValueError: cannot handle 120"]
     await job.redrive()
     await job.has(100, 123, 123, 120)
+
+
+async def test_a_tick_that_fails_while_a_checkpoint_begins_is_a_dead_letter_in_it(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_begun = threading.Event()
+    may_fail = threading.Event()
+    capture = StateChanges.capture
+
+    def failing(value: int) -> int:
+        if value == 0:
+            has_begun.set()
+            may_fail.wait()
+            raise mf.Rejected("cannot handle 0")
+        return value
+
+    def capture_after_the_failure(changes: StateChanges, **options: Any) -> object:
+        if has_begun.is_set() and not may_fail.is_set():
+            may_fail.set()
+            time.sleep(0.1)
+        return capture(changes, **options)
+
+    monkeypatch.setattr(StateChanges, "capture", capture_after_the_failure)
+    await job.start(chain((checking(failing), {"run": "thread"})))
+    await job.publish([0])
+    await job.mesh.until(has_begun.is_set)
+    await job.publish([1])
+    await job.has(1)
+    await job.crash()
+    await job.publish([2])
+    await job.has(1, 2)
+    assert await job.reasons() == ["the actor a0: Rejected: cannot handle 0"]
 
 
 async def test_an_actor_that_skips_has_no_dead_letters_and_one_with_many_does_not_stop(job: Job) -> None:

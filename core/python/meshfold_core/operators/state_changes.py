@@ -70,27 +70,28 @@ class StateChanges:
             self._settle(info.id, name, [])
         return True
 
-    def capture(self, *, whole: bool, meanwhile: Callable[[], object] = int) -> dict[str, bytes | Increment]:
+    def capture(self, *, whole: bool, check: Callable[[], object] = int) -> dict[str, bytes | Increment]:
         """Return the state of each operator that has one, or what to append to it.
 
         Raises the same errors as `capture_state`.
 
         :param whole: return no increments
-        :param meanwhile: called at that moment, for each operator, while no actor can complete a tick
+        :param check: called at that moment, for each operator, while no actor can complete a tick. If it
+            raises, nothing is captured
         """
         graph = self._graph
         continued = {} if whole else self._saved
-        self._saved = {}
         installed = notes(graph)
         empty: set[int] = set()
 
         def functions(number: int) -> list[bytes]:
-            meanwhile()
+            check()
             if is_empty_actor(installed.get(number)):
                 empty.add(number)
             return [fold.save(whole=number not in continued) for fold in folds_of(graph, number)]
 
         rows = checkpoint_rows(graph, functions, set(continued))
+        self._saved = {}
         states: dict[str, bytes | Increment] = {}
         self.empty_actors = []
         for name, (number, _, parts) in zip(numbered(row[1] for row in rows), rows, strict=True):
@@ -105,7 +106,7 @@ class StateChanges:
                 self._settle(number, name, parts)
             else:
                 # An operator with the same name was closed, and this one has taken its place.
-                return self.capture(whole=True, meanwhile=meanwhile)
+                return self.capture(whole=True, check=check)
         return states
 
     def _settle(self, number: int, name: str, last: list[bytes]) -> None:

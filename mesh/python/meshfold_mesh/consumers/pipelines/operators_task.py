@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any, Final
@@ -19,6 +20,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
 from meshfold_core.operators.savepoints import Savepoints
+from meshfold_core.operators.state_changes import Increment
 from meshfold_mesh.base.fleet_results import require_choice_of_results
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.options import ConsumerOptions
@@ -40,7 +42,7 @@ from meshfold_mesh.consumers.pipelines.task import (
     TaskContext,
     TaskSpec,
 )
-from meshfold_mesh.consumers.pipelines.task_actors import TaskActors
+from meshfold_mesh.consumers.pipelines.task_actors import TaskActors, UncollectedTicks
 from meshfold_mesh.log import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_native import (
@@ -546,7 +548,7 @@ class OperatorsTask(Task):
             or events were published that would reach nobody
         """
         graph = self._graph
-        parts = self._operators.save(whole=whole, meanwhile=lambda: self._actors.collect(self._context.dead))
+        parts = self._save_operators(whole=whole)
         parts |= self._actors.save()
         for route in known_routes(graph):
             if route in self._wiring.inner:
@@ -562,6 +564,13 @@ class OperatorsTask(Task):
                 )
         self._count()
         return {**self._kept} if self._is_cleared else {**parts, **self._kept}
+
+    def _save_operators(self, *, whole: bool) -> dict[str, bytes | Increment]:
+        """Save them at a moment at which each failed tick is a dead letter, and the stages have its gap."""
+        while True:
+            self._actors.collect(self._context.dead)
+            with suppress(UncollectedTicks):
+                return self._operators.save(whole=whole, check=self._actors.require_collected)
 
     def _count(self) -> None:
         self._actors.report_drops()

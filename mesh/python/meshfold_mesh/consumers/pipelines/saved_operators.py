@@ -159,9 +159,9 @@ class SavedOperators:
             raise SchemaMismatch(what, fix=fix, **cause.fields) from None
         raise WiringError(what, fix=fix, item=name) from None
 
-    def save(self, *, whole: bool, meanwhile: Callable[[], object]) -> dict[str, bytes | Increment]:
+    def save(self, *, whole: bool, check: Callable[[], object]) -> dict[str, bytes | Increment]:
         """Return the parts of the state. The parameters and errors are those of `StateChanges.capture`."""
-        states = self._changes.capture(whole=whole, meanwhile=meanwhile)
+        states = self._changes.capture(whole=whole, check=check)
         parts = {_OPERATOR + name: data for name, data in states.items()}
         if self._changes.empty_actors:
             parts[_EMPTY] = _EMPTY_ACTORS.encode(self._changes.empty_actors)

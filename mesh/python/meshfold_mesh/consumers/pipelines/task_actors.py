@@ -32,13 +32,17 @@ from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_native import declare, isolate_tick, pack_events, push_events, unpack_events
 
-__all__ = ("TaskActors",)
+__all__ = ("TaskActors", "UncollectedTicks")
 
 _INITIAL: Final = "initial events"
 _OVERFLOWS: Final = ("overflow_oldest", "overflow_newest", "coalesced")
 #: For each input of a tick: the id of its schema, and its packed event.
 _JOINED: Final = Codec("pipeline.joined_inputs", list[tuple[bytes, bytes]])
 _INITIAL_DONE: Final = Codec("pipeline.initial_events", dict[str, tuple[bytes, int]])
+
+
+class UncollectedTicks(Exception):  # noqa: N818 - not an error of the program
+    """A tick has failed for good since the last `TaskActors.collect`."""
 
 
 class TaskActors:
@@ -183,6 +187,11 @@ class TaskActors:
         failed_ticks = self._hooks.failed_ticks
         while failed_ticks:
             self._add_letter(dead, failed_ticks.popleft())
+
+    def require_collected(self) -> None:
+        """Raise `UncollectedTicks` if `collect` has work."""
+        if self._hooks.failed_ticks:
+            raise UncollectedTicks
 
     def report_drops(self) -> None:
         """Warn of the events that lossy connections have dropped in this run."""
