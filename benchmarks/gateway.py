@@ -127,7 +127,7 @@ async def _start_path(
         }
     text = ROWS if path == "rows" else (SUPPORT / "mqtt_to_postgres.toml").read_text()
     (folder / "line.toml").write_text(
-        text.replace("1883", str(broker.port)).replace("5432", str(database.port))
+        text.replace(':1883"', f':{broker.port}"').replace(":5432/", f":{database.port}/")
     )
     (folder / "secrets").mkdir()
     (folder / "secrets/database").write_text("unused")

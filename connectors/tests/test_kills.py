@@ -45,7 +45,7 @@ class Gateway:
         text = FILE.read_text()
         assert len(text.splitlines()) <= 30
         (folder / "line.toml").write_text(
-            text.replace("1883", str(broker.port)).replace("5432", str(database.port))
+            text.replace(':1883"', f':{broker.port}"').replace(":5432/", f":{database.port}/")
             + FILES_TO_HTTP.replace("URL", url)
         )
         (folder / "secrets").mkdir()
