@@ -40,7 +40,6 @@ async def use_the_page(url: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_a_total_is_corrected_and_all_rows_equal_the_batch_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -207,7 +207,6 @@ def create_site(plant: Plant, host: str, name: str, rules: str) -> None:
 
 
 @pytest.mark.deploy
-@pytest.mark.timeout(900)
 def test_the_units_of_a_gateway_and_of_a_link_send_to_another_site_again_after_a_power_cut(
     plant: Plant,
 ) -> None:

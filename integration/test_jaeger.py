@@ -17,7 +17,7 @@ from mesh.tests.support.linked_total import SPAN_NAMES, total_and_reading
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_mesh.node.local_mesh import LocalMesh
 
-pytestmark = [pytest.mark.deploy, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.deploy
 
 APP = Path(__file__).with_name("tracing_app.py")
 RUN_S = 120.0

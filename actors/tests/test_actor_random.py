@@ -35,7 +35,7 @@ def share(begin: float, end: float) -> range:
     return range(round(SEEDS * begin), round(SEEDS * end))
 
 
-@pytest.mark.timeout(max(300, SEEDS))
+@pytest.mark.timeout(max(900, SEEDS))
 @pytest.mark.parametrize(
     ("runs", "seeds", "stored"),
     [

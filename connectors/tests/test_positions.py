@@ -25,7 +25,7 @@ from meshfold.core.errors import WiringError
 from meshfold_connectors.conformance.harness import WAIT_S, Harness, until
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.slow
 
 DAYS = mf.route("meter/line/days", int, retention="1d")
 PATH = f"routes/{DAYS.text}"

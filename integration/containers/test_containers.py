@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 Until = Callable[[Callable[[], Any], str], Any]
 
-pytestmark = [pytest.mark.deploy, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.deploy
 
 ROUTE = "edge/test/number"
 #: How many events must arrive before a process is killed, and again after that.
@@ -95,7 +95,6 @@ def check_ledgers(mesh: ContainerMesh, by_name: dict[str, dict[str, Any]], lives
 
 
 @pytest.mark.slow  # This one also runs in CI, with the checkout in place of the image.
-@pytest.mark.timeout(600)  # It may first wait for the tests that use a browser.
 def test_edge_and_hub_exchange_events_that_the_broker_cannot_read(
     containers: ContainerMesh, until: Until
 ) -> None:

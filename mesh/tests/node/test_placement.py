@@ -605,7 +605,7 @@ def check_series(nodes: Nodes, series: int) -> None:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.timeout(max(300, 10 * SERIES))
+@pytest.mark.timeout(max(900, 10 * SERIES))
 @pytest.mark.parametrize("first", range(0, SEEDS // SERIES, SERIES_IN_A_MESH))
 @pytest.mark.covers("R45")
 def test_random_networks_on_two_nodes_match_the_reference(

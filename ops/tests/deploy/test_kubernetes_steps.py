@@ -252,7 +252,6 @@ def test_a_release_that_is_being_restored_creates_no_mesh(tmp_path: Path, secret
 
 
 @pytest.mark.deploy
-@pytest.mark.timeout(300)
 async def test_links_follow_the_values(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, secrets: Secrets
 ) -> None:

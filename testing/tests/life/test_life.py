@@ -19,12 +19,12 @@ from testing.tests.life.known_failures import KNOWN_FAILURES, remaining_actions
 from testing.tests.life.life import Life
 
 ROOT: Final = Path(__file__).parents[3]
-#: Each takes about 15 s of CPU time. `make soak` runs many more.
-QUICK_SEEDS: Final = range(8, 9)
-SLOW_SEEDS: Final = range(3, 5)
+#: Most take about 20 s of CPU time, and seed 1 takes 100 s. `make soak` runs many more.
+QUICK_SEEDS: Final = (8,)
+SLOW_SEEDS: Final = (1, 4)
 #: One of them has a link, which compresses encrypted bytes.
 #: So its digest shows any that are not from the seed.
-REPEATED_SEEDS: Final = "1..2"
+REPEATED_SEEDS: Final = "2..3"
 
 
 def check(life: Life) -> None:
@@ -86,6 +86,10 @@ def test_a_seed_gives_the_same_life_in_another_process(seeds: str) -> None:
     first = digests(seeds, hash_seed=1)
     assert digests(seeds, hash_seed=2) == first
     assert len(set(first)) == len(first) > 1
+
+
+def test_a_repeated_seed_has_a_link() -> None:
+    assert any("site" in Life(int(seed)).plan.layout.parts for seed in REPEATED_SEEDS.split(".."))
 
 
 def drawn_actions(*, all_actions: bool) -> set[str]:
