@@ -41,7 +41,7 @@ _JOINED: Final = Codec("pipeline.joined_inputs", list[tuple[bytes, bytes]])
 _INITIAL_DONE: Final = Codec("pipeline.initial_events", dict[str, tuple[bytes, int]])
 
 
-class UncollectedTicks(Exception):  # noqa: N818 - not an error of the program
+class UncollectedTicks(Exception):
     """A tick has failed for good since the last `TaskActors.collect`."""
 
 
