@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec import structs
@@ -20,12 +21,13 @@ from meshfold_mesh.protocol.gateways import (
     GATEWAY_CHANGED,
     GATEWAY_CHECK,
     GATEWAY_SYNC,
+    GatewayFiles,
     GatewayState,
-    SignedFiles,
 )
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.rules.gateways import files_by_role, is_for, variables_of
+from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_ops import cli
 from meshfold_ops.cli.gateways import require_protected
 
@@ -201,7 +203,7 @@ async def test_a_member_cannot_forge_replay_or_read_a_file(mesh: SimulatedMesh, 
     await fleet.start("site-1")
     thief, stranger = await mesh.start("site-9", "stranger")
 
-    async def fetch() -> SignedFiles:
+    async def fetch() -> GatewayFiles:
         files = (await thief.admin.query(GATEWAY_SYNC, GatewayState())).files
         assert files is not None
         return files
@@ -213,29 +215,61 @@ async def test_a_member_cannot_forge_replay_or_read_a_file(mesh: SimulatedMesh, 
     await mesh.advance("5s")
     victim = mesh.node("site-1")
     assert victim is not None
-    verify = victim.admin.revisions.verify
-    verify(newer, older)
-    renumbered = structs.replace(older, content=structs.replace(older.content, revision=9))
-    edited = structs.replace(newer, content=structs.replace(newer.content, variables={}))
-    own_grant = next(iter(thief.admin._session.me.grants.values())).raw
-    for forged in (older, renumbered, edited, structs.replace(newer, grant=own_grant)):
-        with pytest.raises(FrameRejected):
-            verify(forged, newer)
-    # After a restore of the voters, the older files can have the higher number.
-    with pytest.raises(FrameRejected, match="older than"):
-        verify(newer, structs.replace(older, signed_ms=newer.signed_ms + 1))
-    with pytest.raises(FrameRejected, match="for other nodes"):
-        stranger.admin.revisions.verify(newer, None)
+    is_in_force = victim.admin.revisions.is_in_force
+    assert is_in_force(newer)
+    assert not is_in_force(older)
+    for change in ({"revision": 9}, {"variables": {}}, {"nodes": ["*"]}, {"files": older.files}):
+        assert not is_in_force(structs.replace(newer, **change))
+    assert not stranger.admin.revisions.is_in_force(newer)
 
     assert (await stranger.admin.query(GATEWAY_SYNC, GatewayState())).files is None
     with pytest.raises(GrantDenied):
-        thief.admin.revisions.sign({"site": older.content})
-    with pytest.raises(GrantDenied):
         await thief.admin.query(RULES_APPLY, RulesText(RULES, {"gateway.toml": FILE}))
     with pytest.raises(GrantDenied):
-        await thief.admin.query(GATEWAY_CHECK, older.content, node="site-1")
+        await thief.admin.query(GATEWAY_CHECK, older, node="site-1")
     with pytest.raises(FrameRejected):
         await thief.admin.query(GATEWAY_CHANGED, NOTHING, node="site-1")
+    assert await fleet.scaled("site-1") == 3.0
+
+
+def stolen_files(revision: int) -> GatewayFiles:
+    text = FILE.replace("${factor}", "666")
+    return files_by_role(parse_rules(RULES), {"gateway.toml": text}, revision)["site"]
+
+
+@pytest.mark.mesh(rules="")
+async def test_a_file_that_the_policy_does_not_list_is_rejected(mesh: SimulatedMesh, fleet: Fleet) -> None:
+    await fleet.start("site-1")
+    await fleet.run("apply")
+    with mock.patch.object(RulesLog, "gateway_of", return_value=stolen_files(1)):
+        await mesh.restart("site-1")
+        await mesh.advance("15s")
+        assert await fleet.scaled("site-1") == 2.0
+        assert await fleet.members() == {"site-1": ("rejected", 1)}
+        assert "the policy does not assign these files" in " ".join((await mesh.status()).problems)
+    code, said = await fleet.run("apply", PLUS_ONE)
+    assert (code, await fleet.scaled("site-1")) == (0, 3.0), said
+    assert not (await mesh.status()).problems
+
+
+@pytest.mark.mesh(rules="", voters=("v1", "v2", "v3"))
+@pytest.mark.slow
+async def test_a_site_follows_the_rules_again_after_a_stolen_voter_is_removed(
+    mesh: SimulatedMesh, fleet: Fleet
+) -> None:
+    await fleet.start("site-1")
+    await fleet.run("apply")
+    voters = json.loads((await mesh.command("voter ls --json")).out)["voters"]
+    leader = next(row["name"] for row in voters if row["role"] == "leader")
+    # A leader can have the other voters sign the digest of any file.
+    with mock.patch.object(RulesLog, "gateways", {"site": stolen_files(2**40)}):
+        await fleet.run("apply", PLUS_ONE)
+        assert await fleet.scaled("site-1") == 666.0
+        mesh.kill(leader)
+    await mesh.advance("10s")
+    await mesh.command(f"voter remove {leader} --key-file {mesh.root_key}")
+    await mesh.advance("15s")
+    assert await fleet.members() == {"site-1": ("running", 2)}
     assert await fleet.scaled("site-1") == 3.0
 
 

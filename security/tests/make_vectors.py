@@ -456,6 +456,7 @@ def policy_cases() -> list[Case]:
         epochs,
         ((b"t" * 8, b"i" * 8),),
         secrecy=(SecrecyRule("group", "read.logical.edge.>"), SecrecyRule("none", ">", 3)),
+        gateways=frozenset({b"g" * 32, b"h" * 32}),
     )
 
     def signed(*signers: Party, of: PolicyRecord = record) -> bytes:
@@ -472,9 +473,13 @@ def policy_cases() -> list[Case]:
         "log_index": 9,
         "revoked": [(b"r" * 32).hex(), (b"s" * 32).hex()],
         "raises": [[".".join(SECRET.tokens[:4]), [1, 0, 0, 0, 2], NOW_MS, 5]],
+        "gateways": [(b"g" * 32).hex(), (b"h" * 32).hex()],
     }
+    body = raw[100 : -1 - 2 * 72].replace(b"g" * 32, b"i" * 32)
+    unsorted = raw[:64] + hashlib.sha256(body).digest() + raw[96:100] + body + raw[-1 - 2 * 72 :]
     return [
         case("signed by two of three", raw, holds, **context),
+        case("gateway files that are not sorted", unsorted, "format", **context),
         case("signed by one of three", signed(voters[0]), "sig", **context),
         case("signed twice by one", signed(voters[0], voters[0]), "sig", **context),
         case("signed by a stranger", signed(voters[0], mesh.edge), "member", **context),

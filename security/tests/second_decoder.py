@@ -443,7 +443,9 @@ def policy(case: dict[str, Any]) -> dict[str, Any]:
     budgets = [(inside.text(), inside.text(), inside.numbers(">QQ")) for _ in range(count)]
     (count,) = inside.numbers(">H")
     secrecy = [(inside.take(1)[0], inside.text(), inside.numbers(">I")) for _ in range(count)]
+    gateways = [inside.take(32).hex() for _ in range(inside.numbers(">H")[0])]
     inside.end()
+    need(gateways == sorted(set(gateways)), "format")
     need(secrecy == sorted(set(secrecy)) and all(rule[0] < 2 for rule in secrecy), "format")
     need(15_000 <= grace_ms <= 30 * 86_400_000 and budgets == sorted(set(budgets)), "format")
     need(revoked == sorted(set(revoked)) and decided == sorted(set(decided)), "format")
@@ -454,7 +456,13 @@ def policy(case: dict[str, Any]) -> dict[str, Any]:
         need(tag.hex() in pubs, "member")
         signed(pubs[tag.hex()], b"MF1 policy", raw[:96], signature)
     need(2 * len({tag for tag, _ in signatures}) > len(pubs), "sig")
-    return {"policy_epoch": epoch, "log_index": index, "revoked": revoked, "raises": raises}
+    return {
+        "policy_epoch": epoch,
+        "log_index": index,
+        "revoked": revoked,
+        "raises": raises,
+        "gateways": gateways,
+    }
 
 
 def raised(cursor: Cursor) -> list[Any]:

@@ -160,6 +160,7 @@ def our_policy(case: dict[str, Any]) -> dict[str, Any]:
             [".".join(rotation.path), list(rotation.vector), rotation.activate_ms, rotation.policy_epoch]
             for rotation in record.epochs.rotations
         ],
+        "gateways": sorted(digest.hex() for digest in record.gateways),
     }
 
 

@@ -37,7 +37,7 @@ EXEMPT = {
         "actors.templates.* core.flow.mailbox": "values of users",
         "actors.files.* actors.reflow.* core.manifest.*": "documented files of users",
         "mesh.consumers.partitions.keys mesh.voter.grants.rule_handlers": "the input of a hash",
-        "mesh.member.signed_files": "the input of a signature",
+        "mesh.protocol.gateways": "the input of a hash",
         "connectors.gateway.variables": "values of users",
         "mesh.node.introspection.route_tables mesh.voter.members.contact_handlers": "measures a size",
         "mesh.voter.store.schemas": "checks that a schema is canonical JSON",

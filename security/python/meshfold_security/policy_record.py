@@ -1,4 +1,4 @@
-"""The policy record (PR1): revocations, key epochs, decisions about clones, budgets, and rules for secrecy.
+"""The policy record (PR1): revocations, key epochs, decisions about clones, and parts of the rules.
 
 A record is valid only if a majority of the voters has signed it. Its layout, with sizes in bytes:
 
@@ -10,6 +10,7 @@ A record is valid only if a majority of the voters has signed it. Its layout, wi
             | n x (tag 8, incarnation 8) | grace_ms 4 | n_budgets 2
             | n x (parties and name, each with a length byte | amount 8 | until_ms 8)
             | n_secrecy 2 | n x (secrecy 1 | pattern with a length byte | until_epoch 4)
+            | n_gateways 2 | n x digest 32
 
 All lists but the rotations are sorted and unique, so a policy has exactly one encoding.
 `voters_hash` identifies the voters whose majority is required, and a record from a former set of voters is
@@ -92,6 +93,8 @@ class PolicyRecord:
     secrecy: tuple[SecrecyRule, ...] = ()
     #: the level at which all nodes write; see `meshfold_core.record_codec`
     format_level: int = FIRST_LEVEL
+    #: the digest of the gateway files of each role that has some
+    gateways: frozenset[bytes] = frozenset()
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -113,7 +116,8 @@ class PolicyRecord:
         out += struct.pack(">IH", self.grace_ms, len(self.budgets))
         out += b"".join(budget.encode() for budget in sorted(self.budgets))
         out += struct.pack(">H", len(self.secrecy))
-        return out + b"".join(rule.encode() for rule in sorted(self.secrecy))
+        out += b"".join(rule.encode() for rule in sorted(self.secrecy))
+        return out + struct.pack(">H", len(self.gateways)) + b"".join(sorted(self.gateways))
 
     def head(self) -> bytes:
         """Return the part of the record that the voters sign."""
@@ -223,8 +227,10 @@ def _with_body(record: PolicyRecord, body: bytes) -> PolicyRecord:
     budgets = [RaisedBudget(reader.text(), reader.text(), *reader.unpack(">QQ")) for _ in range(count)]
     (count,) = reader.unpack(">H")
     secrecy = [SecrecyRule.read(reader) for _ in range(count)]
+    (count,) = reader.unpack(">H")
+    gateways = [reader.take(32) for _ in range(count)]
     reader.end()
-    lists: tuple[list[Any], ...] = (revoked, decided, budgets, secrecy)
+    lists: tuple[list[Any], ...] = (revoked, decided, budgets, secrecy, gateways)
     if any(entries != sorted(set(entries)) for entries in lists):
         raise FrameRejected("format", "the entries of the policy are repeated or not sorted")
     return replace(
@@ -235,4 +241,5 @@ def _with_body(record: PolicyRecord, body: bytes) -> PolicyRecord:
         grace_ms=grace_ms,
         budgets=tuple(budgets),
         secrecy=tuple(secrecy),
+        gateways=frozenset(gateways),
     )

@@ -29,17 +29,24 @@ from meshfold_connectors.gateway.revision_plan import (
 )
 from meshfold_connectors.gateway.saved_version import SavedVersion
 from meshfold_core.concurrency.tasks import Backoff, all_of, first_of, wait_for_event
-from meshfold_core.errors import GrantDenied, KeyMissing, MeshfoldError, QueueFull, StoreUnavailable
+from meshfold_core.errors import (
+    FrameRejected,
+    GrantDenied,
+    KeyMissing,
+    MeshfoldError,
+    QueueFull,
+    StoreUnavailable,
+)
 from meshfold_core.logs import get_logger
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.node import Node
+from meshfold_mesh.node.revisions import Revisions
 from meshfold_mesh.protocol.gateways import (
     GATEWAY_SYNC,
     REASON_CHARS_MAX,
     GatewayCheck,
     GatewayFiles,
     GatewayState,
-    SignedFiles,
 )
 from meshfold_mesh.protocol.replicas import member_of
 
@@ -49,7 +56,7 @@ __all__ = ("AssignedGateway",)
 RETRY: Final = Backoff(2.0, 600.0)
 #: Seconds between two checks while a revision is rejected or not saved.
 POLL_S: Final = 1.0
-#: Seconds in which the grants of a revision may still arrive, so that a denial is not reported yet.
+#: Seconds in which the grants and the policy of a revision may still arrive, so nothing is reported yet.
 GRANTS_S: Final = 10.0
 _TEMPORARY: Final = (*UNREACHABLE, StoreUnavailable, QueueFull, KeyMissing)
 _EMPTY: Final = b'format = "meshfold-network/1"\nname = "none"\n'
@@ -61,7 +68,9 @@ _log = get_logger("meshfold.gateway")
 class _Revision:
     """A revision, and the outcome of its last attempt."""
 
-    signed: SignedFiles
+    files: GatewayFiles
+    #: when it arrived, by the clock of the event loop
+    received_s: float = 0.0
     plan: Plan | None = None
     error: MeshfoldError | None = None
     #: when it first failed and when it is tried again, by the clock of the event loop
@@ -73,7 +82,7 @@ class _Revision:
 
     @property
     def number(self) -> int:
-        return self.signed.content.revision
+        return self.files.revision
 
 
 class AssignedGateway(GatewayLifecycle):
@@ -91,7 +100,7 @@ class AssignedGateway(GatewayLifecycle):
         self._on_disk: _Revision | None = None
         self._newest: _Revision | None = None
         #: what the voters have sent, until it becomes the newest
-        self._incoming: SignedFiles | None = None
+        self._incoming: GatewayFiles | None = None
         #: the revision that has started
         self._running: int | None = None
         self._reported = GatewayState()
@@ -111,8 +120,8 @@ class AssignedGateway(GatewayLifecycle):
         self._saved = SavedVersion(node.admin.folder, None)
         node.admin.revisions.check = partial(self._check, node)
         if self._newest is None and (version := await asyncio.to_thread(version_in, self._saved)):
-            assert version.signed is not None
-            saved = self._accepted = self._on_disk = self._newest = _Revision(version.signed)
+            assert version.assigned is not None
+            saved = self._accepted = self._on_disk = self._newest = _Revision(version.assigned)
             try:
                 self.plan = await self._plan_of(saved)
             except MeshfoldError as error:
@@ -121,7 +130,7 @@ class AssignedGateway(GatewayLifecycle):
             running.capabilities = node.admin.revisions.capabilities
 
     async def _plan_of(self, revision: _Revision) -> Plan:
-        arguments = revision.signed.content, self._environment, self._folder, self._saved
+        arguments = revision.files, self._environment, self._folder, self._saved
         plan = await asyncio.to_thread(plan_of, *arguments)
         if plan.errors:
             raise plan.errors[0]
@@ -179,7 +188,8 @@ class AssignedGateway(GatewayLifecycle):
         if (newest := self._newest) is None:
             return GatewayState()
         rejected = str(self.refusal or "")[:REASON_CHARS_MAX]
-        return GatewayState(self._running, (newest.number, newest.signed.signed_ms), rejected)
+        runs_newest = newest is self._accepted and self._running == newest.number
+        return GatewayState(self._running, newest.files.digest, rejected, runs_newest)
 
     async def _apply_revisions(
         self, node: Node, installation: Installation, stop: asyncio.Event, received: asyncio.Event
@@ -188,11 +198,11 @@ class AssignedGateway(GatewayLifecycle):
         while self._fallback is None and not stop.is_set():
             await self._accept(node.graph.problems)
             revisions.running = self._running
-            self._report(node.name, node.graph.problems)
+            self._report(node.name, revisions, node.graph.problems)
             if self._state() != self._reported:
                 revisions.changed.set()
             received.clear()
-            if (due := self._due(revisions.capabilities)) is not None:
+            if (due := self._due(revisions)) is not None:
                 await self._try(node, installation, due)
             else:
                 is_settled = self._newest is self._on_disk and not (self._newest and self._newest.error)
@@ -206,33 +216,39 @@ class AssignedGateway(GatewayLifecycle):
         if running is not None:
             running.error = None
             self._accepted = running
-            save = partial(self._saved.save, b"", referenced_by(running.signed.content), "", running.signed)
+            save = partial(self._saved.save, b"", referenced_by(running.files), "", running.files)
             if running is not self._on_disk and await self._save(problems, save):
                 self._on_disk = running
         self._running = self.revision
 
-    def _due(self, capabilities: object) -> _Revision | None:
+    def _due(self, revisions: Revisions) -> _Revision | None:
         """Return the revision to try now."""
-        if (signed := self._incoming) is not None and not (self._newest and self._newest.signed == signed):
-            self._newest = _Revision(signed)
+        now_s = asyncio.get_running_loop().time()
+        if (files := self._incoming) and not (self._newest and self._newest.files.digest == files.digest):
+            self._newest = _Revision(files, now_s)
             self.refusal = None
         self._incoming = None
-        now_s = asyncio.get_running_loop().time()
+        capabilities = revisions.capabilities
         for revision in (self._newest, self._accepted):
             if revision is None or revision.plan is self.plan:
                 return None
+            if self._awaits_policy(revision, revisions):
+                continue
             is_denied = isinstance(revision.error, GrantDenied)
             if now_s >= revision.retry_s or (is_denied and revision.capabilities != capabilities):
                 revision.capabilities = capabilities
                 return revision
         return None
 
+    def _awaits_policy(self, revision: _Revision, revisions: Revisions) -> bool:
+        """The accepted revision needs no policy, because it runs until a newer one has started."""
+        return revision is not self._accepted and not revisions.is_in_force(revision.files)
+
     async def _try(self, node: Node, installation: Installation, revision: _Revision) -> None:
         before = self._last_plan
         try:
             if revision is not (accepted := self._accepted):
-                node.admin.revisions.verify(revision.signed, accepted.signed if accepted else None)
-                await asyncio.to_thread(require_space, revision.signed.content, self._saved)
+                await asyncio.to_thread(require_space, revision.files, self._saved)
             plan = await self._plan_of(revision)
             check_name(before, plan)
             if revision is not accepted and needs_new_node(self.plan, plan):
@@ -243,10 +259,14 @@ class AssignedGateway(GatewayLifecycle):
         except MeshfoldError as error:
             self._fail(revision, error)
 
-    def _report(self, name: str, problems: Problems) -> None:
+    def _report(self, name: str, revisions: Revisions, problems: Problems) -> None:
         newest = self._newest
+        now_s = asyncio.get_running_loop().time()
         self.refusal = newest.error if newest else None
-        is_recent = newest and asyncio.get_running_loop().time() < newest.failed_s + GRANTS_S
+        is_overdue = newest and not newest.error and now_s >= newest.received_s + GRANTS_S
+        if newest and is_overdue and self._awaits_policy(newest, revisions):
+            self.refusal = FrameRejected("policy", "the policy does not assign these files to this node")
+        is_recent = newest and now_s < newest.failed_s + GRANTS_S
         if is_recent and isinstance(self.refusal, GrantDenied):
             self.refusal = None
         runs = "nothing runs" if self._running is None else f"revision {self._running} runs"

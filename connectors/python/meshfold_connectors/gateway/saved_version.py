@@ -20,7 +20,7 @@ from meshfold_core.files import sync_path
 from meshfold_core.formats import Format
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.protocol.gateways import SignedFiles
+from meshfold_mesh.protocol.gateways import GatewayFiles
 
 __all__ = ("SavedVersion", "Version")
 
@@ -41,7 +41,7 @@ class Version(NamedTuple):
     copies: dict[Path, Path]
     refused_name: str
     #: set if it came with the rules
-    signed: SignedFiles | None
+    assigned: GatewayFiles | None
 
 
 class _Record(msgspec.Struct):
@@ -50,7 +50,7 @@ class _Record(msgspec.Struct):
     data: bytes
     named: dict[bytes, str]
     refused_name: str
-    signed: SignedFiles | None = None
+    assigned: GatewayFiles | None = None
 
 
 _CODEC: Final = Codec("gateway.saved_version", _Record)
@@ -86,14 +86,14 @@ class SavedVersion:
                 path=str(self._folder),
                 offset=0,
             ) from None
-        return Version(record.data, copies, record.refused_name, record.signed)
+        return Version(record.data, copies, record.refused_name, record.assigned)
 
     def save(
         self,
         data: bytes,
         named: Mapping[Path, bytes],
         refused_name: str = "",
-        signed: SignedFiles | None = None,
+        assigned: GatewayFiles | None = None,
     ) -> None:
         """Replace the version. It is on disk on return. What is there already is not written again.
 
@@ -104,7 +104,7 @@ class SavedVersion:
         before = self._read_record()
         names = {path: copy.name for path, copy in self.stage(named).items()}
         listed = {os.fsencode(path): name for path, name in names.items()}
-        record = _Record(Format.GATEWAY_FILE.version, self._file, data, listed, refused_name, signed)
+        record = _Record(Format.GATEWAY_FILE.version, self._file, data, listed, refused_name, assigned)
         raw = _CODEC.encode(record)
         if raw != before:
             write_private(self._folder / _RECORD, raw)

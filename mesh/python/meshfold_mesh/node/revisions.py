@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.authorization import require_admin
-from meshfold_mesh.member.signed_files import sign_files, verify_files
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.reporter import Reporter
@@ -22,16 +21,13 @@ from meshfold_mesh.protocol.gateways import (
     GatewayFiles,
     GatewayMode,
     NeededPermission,
-    SignedFiles,
 )
 from meshfold_mesh.protocol.replicas import member_of
-from meshfold_mesh.protocol.rules import ProposedSignature
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rules.roles import Permission
 from meshfold_mesh.rules.verbs import Verb
 from meshfold_security import Identity
 from meshfold_security.capability import Capability, covers
-from meshfold_security.identity import SKEW_MS
 
 __all__ = ("Revisions",)
 
@@ -63,32 +59,11 @@ class Revisions:
         require_admin(self._trust.book, sender, "check a gateway file")
         return GatewayCheck(is_enabled=False) if self.check is None else await self.check(content)
 
-    def sign(self, by_role: Mapping[str, GatewayFiles]) -> ProposedSignature:
-        """See `sign_files`."""
-        return sign_files(self._me, self._trust.book, by_role)
-
-    def verify(self, signed: SignedFiles, accepted: SignedFiles | None) -> None:
-        """Check that files are signed, assigned to this node, and not older than those it has accepted.
-
-        The time of the signature decides, because the numbers go back if the voters are restored from a
-        backup. The number decides only if the accepted files are from the future of this node's clock.
-
-        :raises FrameRejected: if not
-        """
+    def is_in_force(self, files: GatewayFiles) -> bool:
+        """Return whether files are assigned to this node, and its policy record has their digest."""
         from meshfold_mesh.rules.gateways import is_for
 
-        verify_files(self._trust.book, signed)
-        if not is_for(signed.content, self._me.name):
-            raise FrameRejected("member", "the gateway files are for other nodes")
-        if accepted is None or accepted == signed:
-            return
-        is_later = (signed.signed_ms, signed.content.revision) > (
-            accepted.signed_ms,
-            accepted.content.revision,
-        )
-        has_wrong_time = accepted.signed_ms > self._me.clock.now_ms() + SKEW_MS
-        if not (is_later or (has_wrong_time and signed.content.revision > accepted.content.revision)):
-            raise FrameRejected("replay", f"it is older than revision {accepted.content.revision}")
+        return files.digest in self._trust.policy.record.gateways and is_for(files, self._me.name)
 
     @property
     def running(self) -> int | None:

@@ -1,10 +1,13 @@
 """Calls that distribute the gateway files of the rules.
 
 The leader notifies a node of a new revision. The node fetches it, and reports the outcome with the same call.
+It starts only files whose digest is in the policy record.
 """
 
 from __future__ import annotations
 
+import hashlib
+from functools import cached_property
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -25,7 +28,6 @@ __all__ = (
     "GatewayState",
     "NeededPermission",
     "RolloutState",
-    "SignedFiles",
 )
 
 REASON_CHARS_MAX: Final = 1000
@@ -36,7 +38,7 @@ _Messages = Annotated[list[str], msgspec.Meta(max_length=MESSAGES_MAX)]
 RolloutState = Literal["unassigned", "pending", "running", "rejected", "disabled"]
 
 
-class GatewayFiles(Record, frozen=True):
+class GatewayFiles(Record, frozen=True, dict=True):
     """What one revision of the rules assigns to the nodes of one role."""
 
     revision: Count
@@ -49,26 +51,23 @@ class GatewayFiles(Record, frozen=True):
     #: the tables of `[variables]` that can apply to these nodes
     variables: dict[str, dict[str, Any]]
 
-
-class SignedFiles(Record, frozen=True):
-    """Gateway files with the signature of the administrator who applied them."""
-
-    content: GatewayFiles
-    #: Unix time in milliseconds
-    signed_ms: Count
-    #: the record of the signer's grant
-    grant: bytes
-    signature: bytes
+    @cached_property
+    def digest(self) -> bytes:
+        """The hash of all fields, as the policy record lists it."""
+        parts = self.revision, self.nodes, self.excluded, self.files, self.variables
+        return hashlib.sha256(b"MF1 gateway files\0" + msgspec.json.encode(parts)).digest()
 
 
 class GatewayState(ChangeRequest, frozen=True):
     """What a node runs."""
 
     running: Count | None = None
-    #: the number and `signed_ms` of the newest revision that it has received
-    received: tuple[Count, Count] | None = None
-    #: why it does not run that one. It is empty until the node knows
+    #: the digest of the newest files that it has received
+    received: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    #: why it does not run them. It is empty until the node knows
     rejected: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)] = ""
+    #: whether it runs them. The number does not tell, because restored voters use numbers again
+    runs_received: bool = False
 
 
 class GatewayAssignment(Record, frozen=True):
@@ -76,7 +75,7 @@ class GatewayAssignment(Record, frozen=True):
 
     is_assigned: bool
     #: None if the node has received them already
-    files: SignedFiles | None = None
+    files: GatewayFiles | None = None
 
 
 class GatewayMode(Record, frozen=True):

@@ -13,29 +13,14 @@ __all__ = (
     "RULES_EXPORT",
     "RULES_PLAN",
     "PermissionsChange",
-    "ProposedSignature",
     "Revision",
     "RulesPlan",
     "RulesQuery",
-    "RulesSignature",
     "RulesText",
 )
 
 #: The number of earlier revisions that the voters retain.
 EARLIER_MAX: Final = 20
-
-
-class RulesSignature(Record, frozen=True):
-    """An administrator's signatures of the gateway files of one revision. See `SignedFiles`."""
-
-    revision: Count
-    signed_ms: Count
-    grant: bytes
-    by_role: dict[str, bytes]
-
-
-class ProposedSignature(RulesSignature, frozen=True, forbid_unknown_fields=True):
-    """The signatures in a request. The voters reject a field that they do not know."""
 
 
 class RulesText(ChangeRequest, frozen=True):
@@ -44,8 +29,6 @@ class RulesText(ChangeRequest, frozen=True):
     text: str
     #: the text of each file that `gateway` names in a role, by that path
     files: dict[str, str] = {}
-    #: `rules_apply` needs it if there are files
-    signature: ProposedSignature | None = None
 
 
 class RulesQuery(Record, frozen=True):
@@ -66,7 +49,6 @@ class Revision(Record, frozen=True):
     closed: bool = False
     #: as in `RulesText`
     files: dict[str, str] = {}
-    signature: RulesSignature | None = None
 
 
 class PermissionsChange(Record, frozen=True):
@@ -84,7 +66,7 @@ class RulesPlan(Record, frozen=True):
 
     #: the current revision; after `rules_apply`, this is the new one
     revision: int
-    #: whether the text or a gateway file differs, or the files need a new signature
+    #: whether the text or a gateway file differs
     differs: bool
     changes: list[PermissionsChange]
     #: the routes that get new keys

@@ -115,8 +115,7 @@ def apply(
     async def change(node: Node) -> RulesReport:
         node.diagnostics.inspector.require_admin("apply rules")
         files = GatewayChange(await node.admin.query(RULES_EXPORT, RulesQuery()), request)
-        signature = node.admin.revisions.sign(files.by_role) if files.by_role else None
-        plan = await node.admin.query(RULES_APPLY, structs.replace(request, signature=signature))
+        plan = await node.admin.query(RULES_APPLY, request)
         gateways: list[NodeOutcome] = []
         if files.by_role:
             say(f"waiting for the gateways to start revision {plan.revision}")

@@ -140,6 +140,7 @@ class RuleGrants:
             await control.policy_store.lead()
             state = self._state()
             await self._publish_secrecy()
+            await self._publish_gateways()
             await self._issue(await self.differences(control.rules.current))
             await self._revoke()
             await self._publish_budgets()
@@ -157,6 +158,13 @@ class RuleGrants:
 
         if with_rules(store.record).secrecy != store.record.secrecy:
             await store.change(with_rules)
+            await store.publish()
+
+    async def _publish_gateways(self) -> None:
+        store = self._control.policy_store
+        digests = frozenset(files.digest for files in self._control.rules.gateways.values())
+        if store.record.gateways != digests:
+            await store.change(lambda record: replace(record, gateways=digests))
             await store.publish()
 
     async def _publish_budgets(self) -> None:

@@ -15,12 +15,11 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
-from meshfold_core.errors import ConfigError, FrameRejected, VersionConflict
+from meshfold_core.errors import ConfigError, VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
-from meshfold_mesh.member.signed_files import verify_files, with_signatures
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.grants import GrantRow
 from meshfold_mesh.protocol.rules import (
@@ -32,7 +31,6 @@ from meshfold_mesh.protocol.rules import (
     Revision,
     RulesPlan,
     RulesQuery,
-    RulesSignature,
     RulesText,
 )
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
@@ -47,7 +45,6 @@ from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_security import GrantStore, Identity
 from meshfold_security.epochs import DEPTH
-from meshfold_security.identity import SKEW_MS
 
 __all__ = ("RuleHandlers",)
 
@@ -55,7 +52,6 @@ PLANS_KEY: Final = "rules-planned"
 #: The maximum plans that are remembered, and temporary grants that a plan lists.
 PLANS_MAX: Final = 64
 TEMPORARY_MAX: Final = 1024
-SIGNATURE_AGE_MS_MAX: Final = 300_000
 _PLANS: Final = Codec("control.rule_plans", dict[str, str], "json")
 
 
@@ -114,7 +110,6 @@ class RuleHandlers:
 
         :raises ConfigError: in the same cases as `parse_rules`
         :raises VersionConflict: if the text was planned, and the mesh has changed since
-        :raises FrameRejected: if the signature of the gateway files is not valid
         """
         require_admin(self._book, sender, "apply rules")
         async with self._deciding:
@@ -128,45 +123,14 @@ class RuleHandlers:
                         fix="run `meshfold plan` again",
                     )
                 number = plan.revision + 1
-                signature = self._checked_signature(rules, request, number)
                 now_ms = self._clock.now_ms()
                 await self._rules.write(
-                    Revision(number, request.text, sender.name, now_ms, closed, request.files, signature)
+                    Revision(number, request.text, sender.name, now_ms, closed, request.files)
                 )
                 plan = structs.replace(plan, revision=plan.revision + 1)
                 await self._remember(request.text, None)
             await self._rule_grants.follow()
             return plan
-
-    def _checked_signature(self, rules: MeshRules, request: RulesText, number: int) -> RulesSignature | None:
-        if not (by_role := files_by_role(rules, request.files, number)):
-            return None
-        if (signature := request.signature) is None:
-            raise ConfigError(
-                "the gateway files are not signed", fix="use `meshfold apply`", item="signature"
-            )
-        if signature.revision != number:
-            raise VersionConflict(
-                "other rules were applied at the same time", fix="run `meshfold plan` again"
-            )
-        now_ms = self._clock.now_ms()
-        last = self._rules.revision.signature
-        # Nodes order revisions by this time. The last one can be from a clock that has been corrected since.
-        last_ms = last.signed_ms if last and last.signed_ms <= now_ms + SKEW_MS else 0
-        if not max(last_ms, now_ms - SIGNATURE_AGE_MS_MAX) <= signature.signed_ms <= now_ms + SKEW_MS:
-            fix = "correct the clock of this machine or of the voters"
-            raise ConfigError("the time of the signature is not the voters' time", fix=fix, item="signature")
-        for signed in with_signatures(by_role, signature).values():
-            verify_files(self._book, signed)
-        return structs.replace(signature, by_role={role: signature.by_role[role] for role in by_role})
-
-    def _needs_new_signature(self) -> bool:
-        try:
-            for signed in self._rules.gateways.values():
-                verify_files(self._book, signed)
-        except FrameRejected:
-            return True
-        return False
 
     def _planned(self) -> dict[str, str]:
         saved = self._log.state.values.get(PLANS_KEY)
@@ -208,8 +172,6 @@ class RuleHandlers:
                 "this mesh is open: whatever the rules say, every node may read everything and lead"
                 " every election. To close it, begin the rules with `closed = true`"
             )
-        if needs_signature := self._needs_new_signature():
-            notes.append("the gateway files need a new signature, because a key of the last one is revoked")
         notes += _secrecy_changes(self._rules.current, rules)
         notes += [
             f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)
@@ -227,7 +189,7 @@ class RuleHandlers:
         patterns = (".".join(path if len(path) == DEPTH else (*path, ">")) for path in paths)
         return RulesPlan(
             revision=current.revision,
-            differs=(rules.text, files) != (current.text, current.files) or needs_signature,
+            differs=(rules.text, files) != (current.text, current.files),
             changes=_changes(self._rules.current, rules, members, now_ms),
             rotates=list(dict.fromkeys(map(spell, patterns))),
             temporary=temporary[:TEMPORARY_MAX],

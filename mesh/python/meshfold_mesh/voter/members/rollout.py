@@ -22,7 +22,6 @@ from meshfold_mesh.protocol.gateways import (
     GatewayAssignment,
     GatewayState,
     RolloutState,
-    SignedFiles,
 )
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.replicas import member_of
@@ -77,15 +76,15 @@ class Rollout:
 
     async def sync(self, sender: Identity, state: GatewayState) -> GatewayAssignment:
         """Handle `gateway_sync`."""
-        signed = self._rules.gateway_of(sender.name)
+        files = self._rules.gateway_of(sender.name)
         revision = self._rules.revision.revision
         known = self._state(sender)
-        if state != known and (signed or known) and member_of(sender.name) == sender.name:
+        if state != known and (files or known) and member_of(sender.name) == sender.name:
             await self._log.put(GATEWAYS + sender.tag.hex(), _STATE.encode(state))
         if (contact := self._contacts.get(sender.tag)) is not None and contact.revision == revision:
             self._contacts[sender.tag] = contact._replace(is_enabled=True)
-        is_new = signed is not None and state.received != _version(signed)
-        return GatewayAssignment(signed is not None, signed if is_new else None)
+        is_new = files is not None and state.received != files.digest
+        return GatewayAssignment(files is not None, files if is_new else None)
 
     def _state(self, member: Identity) -> GatewayState | None:
         saved = self._log.state.values.get(GATEWAYS + member.tag.hex())
@@ -94,14 +93,14 @@ class Rollout:
     def state_of(self, member: Identity) -> tuple[RolloutState, int | None, str]:
         """Return `gateway`, `revision` and `rejected` of a `RecordedMember`."""
         state = self._state(member) or GatewayState()
-        signed = self._rules.gateway_of(member.name)
-        if signed is None:
+        files = self._rules.gateway_of(member.name)
+        if files is None:
             return "unassigned", state.running, ""
         if (contact := self._contacts.get(member.tag)) is not None and contact.is_enabled is False:
             return "disabled", None, ""
-        if state.received == _version(signed) and state.rejected:
+        if state.received == files.digest and state.rejected:
             return "rejected", state.running, state.rejected
-        is_running = state.received == _version(signed) and state.running == signed.content.revision
+        is_running = state.received == files.digest and state.runs_received
         return "running" if is_running else "pending", state.running, ""
 
     def problems(self) -> Iterator[Problem]:
@@ -145,7 +144,3 @@ class Rollout:
                 self._contacts[node.tag] = contact._replace(is_enabled=mode.is_enabled)
                 if not mode.is_enabled and self._state(node) is not None:
                     await self._log.delete(GATEWAYS + node.tag.hex())
-
-
-def _version(signed: SignedFiles) -> tuple[int, int]:
-    return signed.content.revision, signed.signed_ms

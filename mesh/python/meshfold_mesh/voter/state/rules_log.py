@@ -10,8 +10,7 @@ from meshfold_core.errors import VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.consumer_names import allow_running
-from meshfold_mesh.member.signed_files import with_signatures
-from meshfold_mesh.protocol.gateways import SignedFiles
+from meshfold_mesh.protocol.gateways import GatewayFiles
 from meshfold_mesh.protocol.rules import EARLIER_MAX, Revision
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rules import NO_RULES, GrantedPermissions, MeshRules, parse_rules
@@ -59,7 +58,7 @@ class RulesLog:
         self._version = 0
         self._revision = Revision()
         self._rules = NO_RULES
-        self._gateways: dict[str, SignedFiles] = {}
+        self._gateways: dict[str, GatewayFiles] = {}
         #: by node
         self._shares: dict[str, _Share] = {}
         #: counts the grants that were written while the rules changed, which triggers another reconciliation
@@ -70,8 +69,7 @@ class RulesLog:
         if saved is not None and saved.version != self._version:
             revision = _REVISION.decode(saved.value)
             self._rules = parse_rules(revision.text, f"revision {revision.revision} of the rules")
-            by_role = files_by_role(self._rules, revision.files, revision.revision)
-            self._gateways = with_signatures(by_role, revision.signature) if revision.signature else {}
+            self._gateways = files_by_role(self._rules, revision.files, revision.revision)
             self._revision = revision
             self._version = saved.version
             self._shares.clear()
@@ -89,14 +87,14 @@ class RulesLog:
         return self._rules
 
     @property
-    def gateways(self) -> dict[str, SignedFiles]:
+    def gateways(self) -> dict[str, GatewayFiles]:
         """Its gateway files, by role."""
         self._read()
         return self._gateways
 
-    def gateway_of(self, node: str) -> SignedFiles | None:
+    def gateway_of(self, node: str) -> GatewayFiles | None:
         """Return the gateway files that are assigned to a node."""
-        return next((signed for signed in self.gateways.values() if is_for(signed.content, node)), None)
+        return next((files for files in self.gateways.values() if is_for(files, node)), None)
 
     @property
     def is_open(self) -> bool:
