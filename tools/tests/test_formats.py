@@ -44,7 +44,6 @@ EXEMPT = {
         "mesh.transport.* mesh.log.client.jetstream mesh.voter.store.stream": "the protocol of NATS",
         "mesh.telemetry.broker_hops mesh.member.config.nats_login mesh.sites.listener": "formats of NATS",
         "ops.deploy.store_backup": "the protocol of NATS",
-        "security.audit": "canonical JSON lines for other tools, which have no fixed fields",
         "connectors.postgres connectors.decoder connectors.messages": "the formats of other systems",
         "connectors.file_rows connectors.http_client connectors.sparkplug_host": "formats of other systems",
         "connectors.api.*": "the HTTP API, which its OpenAPI document describes",

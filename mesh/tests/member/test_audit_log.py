@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from msgspec import structs
 
 from mesh.tests.support.killing import killed
 from mesh.tests.support.lying import command
@@ -20,7 +21,10 @@ from mesh.tests.support.waiting import until
 from meshfold.core import Address, Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, NoQuorum
 from meshfold.security import Grant
+from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.registry import Action
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.enrolment import attenuate_from
 from meshfold_mesh.member.enrolment.restart_state import RestartState
 from meshfold_mesh.member.route_claims import RouteUse
@@ -31,7 +35,8 @@ from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold_mesh.protocol.node_queries import AUDIT, EXPLAIN, AuditQuery, ExplainQuery
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_ops.cli import app as cli
-from meshfold_security import StartRecord, read_audit
+from meshfold_ops.cli.support import _JsonLines
+from meshfold_security import StartRecord
 
 pytestmark = pytest.mark.slow
 
@@ -52,22 +57,17 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
                     parts_of(outsider).trust.voters[0], AUDIT, AuditQuery(), WAIT_S
                 )
         audit_page = await operator.admin.query(AUDIT, AuditQuery(count=500), node="hub")
-        report = read_audit([line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub))
-        assert report.broken == ""
-        assert report.signed_to == report.seq
-        refused = [entry for entry in report.entries if not entry["allowed"]]
-        assert any(entry["who"] == "outsider" and "audit" in entry["action"] for entry in refused)
-        allowed = [entry for entry in report.entries if entry["who"] == "edge" and entry["action"] == "OWN"]
+        refused = [entry for entry in audit_page.entries if not entry.allowed]
+        assert any(entry.who == "outsider" and "audit" in entry.action for entry in refused)
+        allowed = [entry for entry in audit_page.entries if entry.who == "edge" and entry.action == "OWN"]
         assert allowed
-        assert allowed[0]["grant"]
-        assert "allows" in allowed[0]["because"]
+        assert allowed[0].grant
+        assert "allows" in allowed[0].because
     again = mesh.state_dir / "nodes" / "hub" / "audit.log"
-    before = len(again.read_bytes().splitlines())
+    before = again.read_bytes()
     async with mesh.node("hub"):
         pass
-    lines = [line for line in again.read_bytes().split(b"\n") if line]
-    assert len(lines) >= before
-    assert read_audit(lines, bytes.fromhex(audit_page.node_pub)).broken == ""
+    assert again.read_bytes().startswith(before) and again.read_bytes() != before
 
 
 @pytest.mark.real_server("one test of this feature uses a real server")
@@ -87,10 +87,8 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
         why = await panel.admin.query(EXPLAIN, ExplainQuery(route=FLOW.text, action="OWN"), node="panel")
         assert why.decision == "denied"
         audit_page = await panel.admin.query(AUDIT, AuditQuery(count=500), node="panel")
-    entries = read_audit(
-        [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
-    ).entries
-    assert [entry for entry in entries if entry["action"] == "OWN" and not entry["allowed"]] == []
+    entries = audit_page.entries
+    assert [entry for entry in entries if entry.action == "OWN" and not entry.allowed] == []
 
 
 async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> None:
@@ -106,10 +104,8 @@ async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> N
             assert not list(parts.trust.claims._granted(stranger, [RouteUse("w", unknown.text)]))
             assert not GrantFilter(parts.me, parts.trust, stranger).sees(Action.META_READ, unknown)
         audit_page = await edge.admin.query(AUDIT, AuditQuery(count=500), node="edge")
-    entries = read_audit(
-        [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
-    ).entries
-    assert [entry for entry in entries if entry["route"] == unknown.short] == []
+    entries = audit_page.entries
+    assert [entry for entry in entries if entry.route == unknown.short] == []
 
 
 async def test_a_query_that_failed_is_not_logged_as_refused(mesh: LocalMesh) -> None:
@@ -122,23 +118,39 @@ async def test_a_query_that_failed_is_not_logged_as_refused(mesh: LocalMesh) -> 
             with pytest.raises(error):
                 await edge.admin.query(raw_call(name), {}, node="hub")
         audit_page = await hub.admin.query(AUDIT, AuditQuery(count=500), node="hub")
-    entries = read_audit(
-        [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
-    ).entries
-    logged = {entry["action"]: (entry["allowed"], entry["because"]) for entry in entries}
+    entries = audit_page.entries
+    logged = {entry.action: (entry.allowed, entry.because) for entry in entries}
     assert logged["ask busy"] == (True, "it failed: no majority") and not logged["ask ?"][0]
 
 
-async def test_a_log_that_was_altered_is_put_aside_and_said_so(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"):
-        pass
-    path = mesh.state_dir / "nodes" / "hub" / "audit.log"
-    path.write_bytes(path.read_bytes().replace(b'"start"', b'"stare"', 1))
-    async with mesh.node("hub") as hub:
-        assert list(path.parent.glob("audit.broken-*"))
-        await parts_of(hub).diagnostics.audit.flush()
-        entries = [json.loads(line) for line in path.read_bytes().splitlines() if b'"head"' not in line]
-        assert any("fails verification" in entry["because"] for entry in entries)
+async def test_a_line_that_was_cut_off_is_counted_and_spoils_no_other(tmp_path: Path) -> None:
+    audit = AuditLog("hub", HybridClock(SystemClock()))
+    audit.open(tmp_path)
+    (tmp_path / "audit.log").write_bytes(b'{"at_ms":17,"who":"\xff')
+    audit.record("gate", "OWN", "a/b/c", False, "no grant")
+    await audit.flush()
+    code, document = run_cli("audit", "log", "--file", str(tmp_path / "audit.log"))
+    [log] = document["logs"]
+    assert (code, log["unreadable"], [entry["who"] for entry in log["entries"]]) == (1, 1, ["gate"])
+
+
+async def test_each_entry_is_emitted_once_as_json_even_if_the_disk_fails(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "meshfold.audit")
+    audit = AuditLog("hub", HybridClock(SystemClock()))
+    audit.open(tmp_path / "missing")
+    for count in (2, 3):
+        audit.record("gate", "OWN", "a/b/c", False, "no\ngrant", count=count)
+        with pytest.raises(FileNotFoundError):
+            await audit.flush()
+    (tmp_path / "missing").mkdir()
+    await audit.flush()
+    [written] = audit.tail(10).entries
+    first, second = (json.loads(_JsonLines().format(record)) for record in caplog.records)
+    assert first["message"] == "hub: DENIED  gate OWN a/b/c x2: no\\ngrant"
+    assert first["audit"] == {"node": "hub", **structs.asdict(written), "count": 2}
+    assert (second["audit"]["count"], written.count) == (3, 5)
 
 
 def run_cli(*args: str) -> tuple[int, Any]:
@@ -161,7 +173,6 @@ def test_the_commands_list_rotate_and_read(mesh: LocalMesh) -> None:
         assert [row["epoch"] for row in document["epochs"] if row["node"] == FLOW.address] == [1]
         code, document = run_cli("audit", "log", "--count", "50")
         assert code == 0
-        assert document["holds"]
         assert {one["node"] for one in document["logs"]} == {"edge", "hub"}
         code, document = run_cli("grant", "ls")
         code, document = run_cli("grant", "show", document["grants"][0]["id"])

@@ -223,4 +223,4 @@ async def test_the_revocations_of_a_site_hide_nothing_that_the_link_does(
     await link.admin.query(LINK_REVOKED, ReportRevocations("edge", statement))
     parts_of(voter).diagnostics.audit.record("link-1", "link", "thief", True, "fingerprint")
     await centre.advance(11)
-    assert any('"thief"' in line for line in parts_of(voter).diagnostics.audit.tail(1000)[0])
+    assert any(entry.route == "thief" for entry in parts_of(voter).diagnostics.audit.tail(1000).entries)

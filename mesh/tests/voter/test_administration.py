@@ -54,7 +54,7 @@ from meshfold_mesh.protocol.node_queries import (
 )
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
-from meshfold_security import GrantStore, NodeKeys
+from meshfold_security import GrantStore
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
 LINE = route("gate", "line", "speed", schema=Schema.int())
@@ -191,8 +191,7 @@ def test_a_route_stays_checked_for_as_long_as_a_grant_has_the_right_that_allowed
 
 
 async def test_what_one_node_does_hides_no_trace_of_others(tmp_path: Path) -> None:
-    keys = NodeKeys.generate()
-    audit = AuditLog(keys, HybridClock(SystemClock()))
+    audit = AuditLog("hub", HybridClock(SystemClock()))
     audit.open(tmp_path)
     for number in range(5000):
         audit.record("gate", "OWN", f"a/b/c{number}", False, "no grant")
@@ -206,7 +205,7 @@ async def test_what_one_node_does_hides_no_trace_of_others(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("name", ["gate~0000000{}", "@ship-{}"])
 async def test_neither_replicas_nor_other_sites_together_hide_a_trace(tmp_path: Path, name: str) -> None:
-    audit = AuditLog(NodeKeys.generate(), HybridClock(SystemClock()))
+    audit = AuditLog("hub", HybridClock(SystemClock()))
     audit.open(tmp_path)
     for number in range(2000):
         audit.record(name.format(number % 10), "OWN", f"a/b/c{number}", False, "no grant")
@@ -226,8 +225,9 @@ async def test_a_command_that_is_none_leaves_a_short_trace(mesh: LocalMesh, tmp_
                     parts_of(hub).me.identity, raw_call("x" * 100_000), {}, WAIT_S
                 )
         await parts_of(hub).diagnostics.audit.flush()
-        lines, _, _ = parts_of(hub).diagnostics.audit.tail(100)
-        assert any('"ask ?"' in line for line in lines) and max(map(len, lines)) < 2000
+        entries = parts_of(hub).diagnostics.audit.tail(100).entries
+        assert any(entry.action == "ask ?" for entry in entries)
+        assert max(len(repr(entry)) for entry in entries) < 2000
 
 
 @pytest.mark.slow

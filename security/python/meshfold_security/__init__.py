@@ -12,7 +12,6 @@ from meshfold_core.errors import (
     KeyMissing,
     SecurityError,
 )
-from meshfold_security.audit import AuditChain, AuditReport, read_audit
 from meshfold_security.authority import Authority
 from meshfold_security.capability import Capability, covers, matches
 from meshfold_security.caveat import Caveat, CaveatKind
@@ -41,8 +40,6 @@ from meshfold_security.wrap_record import WrapRecord
 __all__ = (
     "AT_ONCE",
     "CLOCK_MS_MAX",
-    "AuditChain",
-    "AuditReport",
     "Authority",
     "Capability",
     "Caveat",
@@ -88,7 +85,6 @@ __all__ = (
     "covers",
     "matches",
     "prove_possession",
-    "read_audit",
     "seal_secret",
     "tag_of",
     "unseal_secret",

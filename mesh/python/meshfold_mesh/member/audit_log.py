@@ -1,26 +1,33 @@
 """A node's audit log: who requested what, whether it was allowed, why, and under which grant.
 
 Identical entries between two writes are merged into one entry with a `count`. Nothing else is merged. A
-thread writes the entries every `WRITE_S` and once more at shutdown, each time followed by a signed head.
+thread writes the entries every `WRITE_S` and once more at shutdown. The file has one JSON document in each
+line. Anyone who can write to it can change it unnoticed, so each entry is also emitted as a log record, which
+a collector can send to another machine.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections import Counter, OrderedDict
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple
+
+import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.logs import get_logger
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.protocol.node_queries import AuditEntry, AuditTail
 from meshfold_mesh.protocol.replicas import member_of
-from meshfold_security import AuditChain, AuditReport, NodeKeys, read_audit
 
-__all__ = ("AuditLog",)
+__all__ = ("AuditLog", "parse_audit_log")
 
 FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 FILES_MAX: Final = 8
@@ -33,8 +40,12 @@ PENDING_EACH_MAX: Final = 128
 #: The maximum entries in one response to `audit`.
 TAIL_MAX: Final = 2000
 TAIL_BYTES_MAX: Final = 700 * 1024
+#: Longer texts of an entry are truncated.
+TEXT_CHARS_MAX: Final = 500
+_ENTRY: Final = Codec("audit.entry", AuditEntry, "json")
 
 _log = get_logger("meshfold.mesh")
+_audit_logger = get_logger("meshfold.audit")
 
 
 class _Entry(NamedTuple):
@@ -50,6 +61,28 @@ class _Entry(NamedTuple):
 class _Noted:
     first_ms: int
     count: int
+    #: how many of them were emitted as log records before a write that failed
+    emitted: int = 0
+
+
+def parse_audit_log(node: str, lines: Iterable[bytes]) -> AuditTail:
+    """Return the entries in the lines of an audit log, and count the lines that are not entries."""
+    entries: list[AuditEntry] = []
+    unreadable = 0
+    for line in filter(None, lines):
+        try:
+            entries.append(_ENTRY.decode(line))
+        except (msgspec.MsgspecError, ValueError):
+            unreadable += 1
+    return AuditTail(node, entries, unreadable)
+
+
+def _with_count(entry: _Entry, at_ms: int, count: int) -> AuditEntry:
+    who, action, route, because = (
+        text[:TEXT_CHARS_MAX].encode(errors="replace").decode()
+        for text in (entry.who, entry.action, entry.route, entry.because)
+    )
+    return AuditEntry(at_ms, who, action, route, entry.allowed, because, entry.grant, count)
 
 
 def _party(who: str) -> str:
@@ -64,11 +97,10 @@ def _party(who: str) -> str:
 class AuditLog:
     """The log of one node. It writes nothing until it is opened."""
 
-    def __init__(self, keys: NodeKeys, clock: HybridClock) -> None:
-        self._keys = keys
+    def __init__(self, node: str, clock: HybridClock) -> None:
+        self._node = node
         self._clock = clock
         self._path: Path | None = None
-        self._chain = AuditChain()
         self._pending: OrderedDict[_Entry, _Noted] = OrderedDict()
         #: pending entries of each party
         self._entries: Counter[str] = Counter()
@@ -77,28 +109,8 @@ class AuditLog:
         self._writing = asyncio.Lock()
 
     def open(self, folder: Path) -> None:
-        """Continue the log in `folder`.
-
-        A log that fails verification is renamed, and the first entry of the new log records that.
-        """
+        """Continue the log in `folder`."""
         self._path = folder / "audit.log"
-        if not self._path.exists():
-            return
-        report = self._read_whole()
-        if report.broken:
-            self._path.rename(self._path.with_name(f"audit.broken-{self._clock.now_ms()}"))
-            self._chain = AuditChain()
-            self.record(
-                "", "audit", "", False, f"the log of earlier runs fails verification: {report.broken}"
-            )
-        else:
-            self._chain = AuditChain(report.seq, report.prev)
-
-    def _read_whole(self) -> AuditReport:
-        assert self._path is not None
-        first = not self._path.with_name("audit.log.1").exists()
-        lines = [line for line in self._path.read_bytes().split(b"\n") if line]
-        return read_audit(lines, self._keys.node_pub, first=first)
 
     def record(
         self, who: str, action: str, route: str, allowed: bool, because: str, grant: str = "", count: int = 1
@@ -112,7 +124,7 @@ class AuditLog:
                 return
             known = _Noted(self._clock.now_ms(), 0)
             self._entries[_party(who)] += 1
-        self._pending[entry] = _Noted(known.first_ms, known.count + count)
+        self._pending[entry] = replace(known, count=known.count + count)
 
     def start(self, scope: Scope) -> None:
         """Write every `WRITE_S` from now on, and when the scope closes.
@@ -129,9 +141,9 @@ class AuditLog:
             _log.warning("the last entries of the audit log cannot be written: %s", error)
 
     async def flush(self) -> None:
-        """Write the pending entries with a signed head. They are on disk on return.
+        """Emit and write the pending entries. They are on disk on return.
 
-        :raises OSError: if they cannot be written; they stay pending
+        :raises OSError: if they cannot be written; they stay pending, and are not emitted again
         """
         # A cancelled caller must not let the next write start before this one has finished.
         await uninterrupted(self._write())
@@ -140,31 +152,33 @@ class AuditLog:
         async with self._writing:
             for who, count in self._overflow.items():
                 text = f"more than {PENDING_EACH_MAX} distinct entries in {WRITE_S:.0f} s"
-                self._pending[_Entry(who, "many", "", False, text, "")] = _Noted(self._clock.now_ms(), count)
+                many = _Entry(who, "many", "", False, text, "")
+                known = self._pending.get(many, _Noted(self._clock.now_ms(), 0))
+                self._pending[many] = replace(known, count=known.count + count)
             self._overflow.clear()
             noted = self._pending
             self._pending = OrderedDict()
             self._entries.clear()
             if not noted or self._path is None:
                 return
-            seq = self._chain.seq
-            prev = self._chain.prev
+            self._emit(noted)
+            entries = (_with_count(entry, note.first_ms, note.count) for entry, note in noted.items())
             try:
-                await asyncio.to_thread(self._append, self._signed(noted))
+                await asyncio.to_thread(self._append, b"".join(_ENTRY.encode(own) + b"\n" for own in entries))
             except OSError:
-                self._chain = AuditChain(seq, prev)
                 self._put_back(noted)
                 raise
 
-    def _signed(self, noted: OrderedDict[_Entry, _Noted]) -> bytes:
-        """The entries as lines, with a signed head."""
-        lines = [
-            self._chain.entry(note.first_ms, **entry._asdict(), count=note.count)
-            for entry, note in noted.items()
-        ]
-        head = self._chain.head(self._keys, self._clock.now_ms())
-        assert head is not None
-        return b"\n".join((*lines, head)) + b"\n"
+    def _emit(self, noted: OrderedDict[_Entry, _Noted]) -> None:
+        """Emit a log record for each entry. This comes first, so that a full disk does not prevent it."""
+        if not _audit_logger.isEnabledFor(logging.INFO):
+            return
+        for key, note in noted.items():
+            if note.count > note.emitted:
+                noted[key] = replace(note, emitted=note.count)
+                entry = _with_count(key, note.first_ms, note.count - note.emitted)
+                fields = {"node": self._node, **msgspec.structs.asdict(entry)}
+                _audit_logger.info("%s: %s", self._node, entry.text(), extra={"audit": fields})
 
     def _put_back(self, noted: OrderedDict[_Entry, _Noted]) -> None:
         """Requeue entries that could not be written, ahead of those that were added since."""
@@ -177,7 +191,7 @@ class AuditLog:
             elif known is None:
                 noted[entry] = earlier
             else:
-                noted[entry] = _Noted(known.first_ms, known.count + earlier.count)
+                noted[entry] = replace(known, count=known.count + earlier.count)
         self._entries = Counter(_party(entry.who) for entry in noted)
 
     def _append(self, data: bytes) -> None:
@@ -189,27 +203,27 @@ class AuditLog:
                     older.replace(self._path.with_name(f"audit.log.{number + 1}"))
             self._path.with_name(f"audit.log.{FILES_MAX}").unlink(missing_ok=True)
             self._path.replace(self._path.with_name("audit.log.1"))
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        descriptor = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         size = os.fstat(descriptor).st_size
         try:
+            if size and os.pread(descriptor, 1, size - 1) != b"\n":
+                # A power failure has cut off the last line.
+                data = b"\n" + data
             if os.write(descriptor, data) != len(data):
                 raise OSError(28, "No space left on device")
             os.fsync(descriptor)
         except OSError:
-            # A partially written line would break the hash chain.
+            # The retry writes all of these lines again.
             os.ftruncate(descriptor, size)
             raise
         finally:
             os.close(descriptor)
 
-    def tail(self, count: int) -> tuple[list[str], bool, str]:
-        """Return the last lines, whether they start at the log's beginning, and any verification error."""
+    def tail(self, count: int) -> AuditTail:
+        """Return the last entries of the current file. Blocks."""
         if self._path is None or not self._path.exists():
-            return [], True, ""
-        report = self._read_whole()
-        lines = [line.decode() for line in self._path.read_bytes().split(b"\n") if line]
-        kept = lines[-max(1, min(count, TAIL_MAX)) :]
-        while kept and sum(map(len, kept)) > TAIL_BYTES_MAX:
-            kept = kept[len(kept) // 2 :]
-        first = len(kept) == len(lines) and not self._path.with_name("audit.log.1").exists()
-        return kept, first, report.broken
+            return AuditTail(self._node, [])
+        kept = self._path.read_bytes().splitlines()[-max(1, min(count, TAIL_MAX)) :]
+        while sum(map(len, kept)) > TAIL_BYTES_MAX:
+            kept = kept[(len(kept) + 1) // 2 :]
+        return parse_audit_log(self._node, kept)

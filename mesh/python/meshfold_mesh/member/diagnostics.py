@@ -20,7 +20,7 @@ class Diagnostics:
     def __init__(self, me: ThisNode, directory: Directory, telemetry: TelemetrySettings) -> None:
         #: spans and latencies
         self.recorder = Recorder(me.graph, telemetry, node=me.name, mesh=me.context.mesh)
-        self.audit = AuditLog(me.keys, me.clock)
+        self.audit = AuditLog(me.name, me.clock)
         self.producers = ProducerFaults(me.name, directory, me.clock)
         self.refusals = Refusals(me.name, directory, self.audit, self.recorder, self.producers)
         #: the problems of the node's components. The application has its own, in the graph

@@ -630,7 +630,7 @@ class Session:
         persistent = self._is_persistent()
         await self.policy_sync.restore(persistent=persistent)
         if persistent:
-            await asyncio.to_thread(diagnostics.audit.open, me.store.restart_state.folder)
+            diagnostics.audit.open(me.store.restart_state.folder)
             diagnostics.audit.record(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
             diagnostics.audit.start(stages.state.child("audit log"))
         diagnostics.recorder.start()

@@ -8,7 +8,7 @@ import msgspec
 
 from meshfold_core.query.commands import DEADLINE_MS, PAGE_ROWS
 from meshfold_core.query.rows import QueryResponse
-from meshfold_mesh.protocol.call import Call, Empty, Record
+from meshfold_mesh.protocol.call import Call, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Int64, Measure, Name, Text
 
 __all__ = (
@@ -24,6 +24,7 @@ __all__ = (
     "PREVIEW_ROUTES_MAX",
     "REFUSALS",
     "WAITS_FOR_MAX",
+    "AuditEntry",
     "AuditQuery",
     "AuditTail",
     "Denial",
@@ -198,23 +199,41 @@ class RecentExceptions(Record, frozen=True):
 
 
 class AuditQuery(Record, frozen=True):
-    """Requests the last lines of the audit log. It requires KEY_ADMIN."""
+    """Requests the last entries of the audit log. It requires KEY_ADMIN."""
 
     count: int = 200
 
 
+class AuditEntry(Record, frozen=True):
+    """One decision of a node, and one line of its audit log."""
+
+    #: when it was first made, as Unix time in milliseconds
+    at_ms: Count
+    who: Name
+    action: Name
+    route: Name
+    allowed: bool
+    because: Name
+    #: the hash of the grant that decided, in hex, if there is one
+    grant: Name
+    #: how often it was made between two writes of the log
+    count: Count
+
+    def text(self) -> str:
+        """Return the entry without its time, for people."""
+        what = f"{self.who or '-'} {self.action} {self.route}".rstrip()
+        times = f" x{self.count}" if self.count > 1 else ""
+        because = f": {self.because}" if self.because else ""
+        return f"{'allowed' if self.allowed else 'DENIED '} {what}{times}{because}"
+
+
 class AuditTail(Record, frozen=True):
-    """The last lines of an audit log, which the requester verifies itself."""
+    """The last entries of an audit log, as its node reports them."""
 
     node: Name
-    #: the key that signs the log, in hex
-    node_pub: Name
-    lines: list[str]
-    #: whether the lines start at the very beginning of the log
-    first: bool
-    #: whether the node could verify the whole current file, and otherwise why not
-    holds: bool
-    broken: str
+    entries: list[AuditEntry]
+    #: the lines among them that are not entries, as after a power failure
+    unreadable: Count = 0
 
 
 #: The most names in `ReadOffset.waits_for`.

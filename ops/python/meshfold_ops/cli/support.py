@@ -100,10 +100,13 @@ def exit_code_of(error: MeshfoldError) -> ExitCode:
 
 
 class _JsonLines(logging.Formatter):
-    """Formats log records as JSON lines with time, level, logger, message and the active span."""
+    """Formats log records as JSON lines with time, level, logger, message and the active span.
+
+    An entry of the audit log also has its fields, in `audit`.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
-        document = {
+        document: dict[str, object] = {
             "time": time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
             + f".{int(record.msecs):03}Z",
             "level": record.levelname.lower(),
@@ -112,6 +115,8 @@ class _JsonLines(logging.Formatter):
         }
         if (span := active_span()) is not None:
             document |= {"trace_id": span.trace.hex(), "span_id": span.span.hex()}
+        if (audit := vars(record).get("audit")) and record.name == "meshfold.audit":
+            document["audit"] = audit
         if record.exc_info:
             document["exception"] = self.formatException(record.exc_info)
         return json.dumps(document)

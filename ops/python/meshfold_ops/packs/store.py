@@ -18,7 +18,6 @@ from meshfold_actors.actor import Blueprint
 from meshfold_actors.names import unknown
 from meshfold_actors.spec import NetworkTemplate
 from meshfold_core.errors import ConfigError, PackRejected, WiringError
-from meshfold_core.files import sync_path
 from meshfold_core.formats import Format
 from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.base.clocks import HybridClock
@@ -30,7 +29,6 @@ from meshfold_ops.packs.archive import write_archive
 from meshfold_ops.packs.manifest import NAME
 from meshfold_ops.packs.pack import Pack
 from meshfold_ops.packs.templates import check_declaration, create_template
-from meshfold_security import NodeKeys
 from meshfold_security.pack_key import is_pack_key
 
 __all__ = ("Packs",)
@@ -109,7 +107,7 @@ class Packs:
             if not home.exists():
                 fresh = scratch / "pack"
                 fresh.mkdir()
-                self._admit(pack, fresh, scratch)
+                self._admit(pack, fresh)
                 fresh.rename(home)
             elif (known := self.get(pack.id)).digest != pack.digest:
                 raise PackRejected(
@@ -120,7 +118,7 @@ class Packs:
             elif not self.allows(known) or (
                 self.trusts(pack) and not set(pack.signers) <= set(known.signers)
             ):
-                self._admit(pack, home, scratch)
+                self._admit(pack, home)
         return pack
 
     def remove(self, pack_id: str) -> None:
@@ -131,7 +129,7 @@ class Packs:
         """
         with self._changing() as scratch:
             home = self._home(pack_id)
-            self._record("pack_remove", pack_id, "", scratch)
+            self._record("pack_remove", pack_id, "")
             home.rename(scratch / "removed")
 
     def ids(self) -> list[str]:
@@ -227,33 +225,21 @@ class Packs:
                 f"cannot change the packs in {self.folder}: {error.strerror}", item="packs.dir"
             ) from None
 
-    def _admit(self, pack: Pack, home: Path, scratch: Path) -> None:
+    def _admit(self, pack: Pack, home: Path) -> None:
         """Record why a pack may be used, then write it."""
         Format.PACKS_FOLDER.mark_folder(self.folder)
         signers = ", ".join(sorted(self.trust.intersection(pack.signers)))
         because = f"signed by {signers}" if signers else "unsigned"
-        self._record("pack_load", pack.id, f"{because}, digest {pack.digest}", scratch)
+        self._record("pack_load", pack.id, f"{because}, digest {pack.digest}")
         if signers:
             (home / UNSIGNED).unlink(missing_ok=True)
         else:
             write_private(home / UNSIGNED, b"")
         write_private(home / ARCHIVE, write_archive(pack.files))
 
-    def _record(self, action: str, pack_id: str, because: str, scratch: Path) -> None:
-        """Write an entry to the audit log of the folder.
-
-        The log has its own key, because packs need no mesh.
-        """
-        keys = self.folder / "keys"
-        if not keys.exists():
-            fresh = scratch / "keys"
-            created = NodeKeys.generate()
-            fresh.mkdir(mode=0o700)
-            created.save(fresh)
-            sync_path(fresh)
-            write_private(self.folder / "audit.pub", created.node_pub)
-            fresh.rename(keys)
-        log = AuditLog(NodeKeys.load(keys), HybridClock(SystemClock()))
+    def _record(self, action: str, pack_id: str, because: str) -> None:
+        """Write an entry to the audit log of the folder."""
+        log = AuditLog("packs", HybridClock(SystemClock()))
         log.open(self.folder)
         log.record(f"uid {os.getuid()}", action, pack_id, True, because)
         # In another thread, because this one may be running an event loop.

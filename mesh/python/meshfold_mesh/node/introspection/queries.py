@@ -214,8 +214,7 @@ class NodeQueries:
         if not me.is_ours(sender):
             require_admin(self._trust.book, sender, "read the audit log")
         await self._diagnostics.audit.flush()
-        lines, first, broken = await asyncio.to_thread(self._diagnostics.audit.tail, asked.count)
-        return AuditTail(me.name, me.identity.node_pub.hex(), lines, first, not broken, broken)
+        return await asyncio.to_thread(self._diagnostics.audit.tail, asked.count)
 
     async def _refusals(self, sender: Identity, asked: Empty) -> RecentDenials:
         authorizer = self._authorizer_of_member(sender)
