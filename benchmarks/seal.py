@@ -62,6 +62,7 @@ def _identity(authority: Authority, keys: NodeKeys, name: str) -> Identity:
     return authority.issue_identity(
         node_pub=keys.node_pub,
         wrap_pub=keys.wrap_pub,
+        channel_pub=keys.channel_pub,
         login_pub=keys.login_pub,
         name=name,
         roles=("node",),

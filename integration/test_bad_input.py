@@ -147,7 +147,7 @@ def token() -> str:
         mesh="plant",
         cluster=bytes(16),
         authority=bytes(32),
-        enrol_pub=X25519PrivateKey.generate().public_key().public_bytes_raw(),
+        join_pub=X25519PrivateKey.generate().public_key().public_bytes_raw(),
         secret=bytes(32),
         name="edge-1",
         roles=("node",),

@@ -16,19 +16,29 @@ from pathlib import Path
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from meshfold.core import Address
 from meshfold.security import Capability, Caveat, CaveatKind, Grant
 from meshfold_core.model.registry import Action, FrameKind
 from meshfold_security import KeyRotation, PolicyRecord, StartRecord, WrapRecord, voters_hash
 from meshfold_security.channel_table import ChannelTable
+from meshfold_security.derived_keys import EnrolKey
 from meshfold_security.epochs import Epochs
 from meshfold_security.grant import KeySigner
 from meshfold_security.join import JoinAttempt, JoinToken, new_body
 from meshfold_security.seal import SIG_DOMAIN, signed_bytes
 from meshfold_security.secrecy_rules import SecrecyRule
-from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party, channel_sides
+from security.tests.parties import (
+    CLUSTER,
+    LIFE_MS,
+    NOW_MS,
+    OTHER,
+    SECRET,
+    Mesh,
+    Party,
+    channel_sides,
+    derived_keys,
+)
 from security.tests.voter_lists import VoterLists
 
 FOLDER = Path(__file__).resolve().parent.parent / "vectors"
@@ -218,9 +228,9 @@ def control_cases() -> list[Case]:
         "cluster": CLUSTER.hex(),
         "now_ms": NOW_MS,
     }
-    wrap = hub.keys.wrap_privates[0].private_bytes_raw().hex()
+    wrap = hub.keys._wraps[0].raw.hex()
     boxed = common | {
-        "wrap_private": wrap,
+        "wrap_secret": wrap,
         "recipient_tag": hub.keys.tag.hex(),
         "recipient": private_keys(hub),
     }
@@ -241,12 +251,12 @@ def control_cases() -> list[Case]:
 
 
 def private_keys(party: Party) -> str:
-    """Return the three private keys of a node, so that the tests can also run the real code."""
+    """Return the three secrets of a node, so that the tests can also run the real code."""
     keys = party.keys
     assert keys._sign is not None and keys._login is not None
     parts = (
         keys._sign.private_bytes_raw(),
-        keys.wrap_privates[0].private_bytes_raw(),
+        keys._wraps[0].raw,
         keys._login.private_bytes_raw(),
     )
     return b"".join(parts).hex()
@@ -394,7 +404,7 @@ def identity_cases() -> list[Case]:
     return [
         case("an identity", raw, holds, **context),
         case("signature", flip(raw, -1), "sig", **context),
-        case("name", flip(raw, 149), "sig", **context),
+        case("name", flip(raw, 181), "sig", **context),
         case("magic", changed(raw, 0, 0x4A), "magic", **context),
         case("version", changed(raw, 2, 2), "version", **context),
         case("cut", raw[:-1], "short", **context),
@@ -407,7 +417,8 @@ def identity_cases() -> list[Case]:
         ),
         case("a node key of small order", changed(raw, 35, 1, *bytes(31)), "key", **context),
         case("a wrapping key of small order", changed(raw, 67, *bytes(32)), "key", **context),
-        case("a login key that is not canonical", changed(raw, 99, *[255] * 31, 127), "key", **context),
+        case("a channel key of small order", changed(raw, 99, *bytes(32)), "key", **context),
+        case("a login key that is not canonical", changed(raw, 131, *[255] * 31, 127), "key", **context),
     ]
 
 
@@ -422,7 +433,7 @@ def packet_cases() -> list[Case]:
         "cluster": CLUSTER.hex(),
         "voters": {mesh.voter.keys.tag.hex(): mesh.voter.keys.node_pub.hex()},
         "voter": mesh.voter.identity.raw.hex(),
-        "wrap_private": hub.keys.wrap_privates[0].private_bytes_raw().hex(),
+        "wrap_secret": hub.keys._wraps[0].raw.hex(),
         "recipient_tag": hub.keys.tag.hex(),
         "recipient": private_keys(hub),
         "recipient_identity": hub.identity.raw.hex(),
@@ -560,15 +571,21 @@ def wrap_cases() -> list[Case]:
     mesh = Mesh()
     raw = WrapRecord.issue(mesh.edge.keys, CLUSTER, 3).raw
     context: Any = {"cluster": CLUSTER.hex(), "node_pub": mesh.edge.keys.node_pub.hex()}
-    small = raw[:51] + bytes(32) + raw[83:-64]
-    small += mesh.edge.keys.sign(b"ID1 wrap", small)
+    keys = mesh.edge.keys
+    holds = {"wrap_pub": keys.wrap_pub.hex(), "channel_pub": keys.channel_pub.hex(), "counter": 3}
+
+    def small(place: int) -> bytes:
+        body = changed(raw[:-64], place, *bytes(32))
+        return body + keys.sign(b"ID1 wrap", body)
+
     other = WrapRecord.issue(mesh.hub.keys, CLUSTER, 3).raw
     return [
-        case("a wrapping key", raw, {"wrap_pub": mesh.edge.keys.wrap_pub.hex(), "counter": 3}, **context),
+        case("a wrapping key", raw, holds, **context),
         case("of another node", other, "member", **context),
         case("another mesh", flip(raw, 3), "cluster", **context),
-        case("counter", flip(raw, 86), "sig", **context),
-        case("small order", small, "key", **context),
+        case("counter", flip(raw, 118), "sig", **context),
+        case("a wrapping key of small order", small(51), "key", **context),
+        case("a channel key of small order", small(83), "key", **context),
         case("cut", raw[:-1], "short", **context),
         case("a byte too many", raw + b"x", "format", **context),
     ]
@@ -577,13 +594,13 @@ def wrap_cases() -> list[Case]:
 def enrolment_cases() -> list[Case]:
     """Return join requests."""
     mesh = Mesh()
-    enrol = X25519PrivateKey.generate()
+    enrol = EnrolKey.generate()
     secret = b"s" * 32
     token = JoinToken(
         "mesh",
         CLUSTER,
         b"a" * 32,
-        enrol.public_key().public_bytes_raw(),
+        enrol.join_pub,
         secret,
         "edge",
         ("node",),
@@ -596,14 +613,15 @@ def enrolment_cases() -> list[Case]:
         "cluster": CLUSTER.hex(),
         "authority": token.authority.hex(),
         "secret": secret.hex(),
-        "enrol_pub": token.enrol_pub.hex(),
-        "wrap_private": enrol.private_bytes_raw().hex(),
+        "join_pub": token.join_pub.hex(),
+        "enrol_key": enrol.raw.hex(),
         "names": ["mesh", "edge", "node"],
         "expires_ms": NOW_MS,
     }
     holds = {
         "node_pub": keys.node_pub.hex(),
         "wrap_pub": keys.wrap_pub.hex(),
+        "channel_pub": keys.channel_pub.hex(),
         "login_pub": keys.login_pub.hex(),
     }
     stranger = new_body(mesh.hub.keys, token)
@@ -664,7 +682,17 @@ def channel_cases() -> list[Case]:
     ]
 
 
+def derived_key_cases() -> list[Case]:
+    """Return secrets, and the keys that are derived from them."""
+    names = {"link": "plants", "token_id": (b"t" * 16).hex()}
+    return [
+        case(name, raw, derived_keys(raw, "plants", b"t" * 16), **names)
+        for name, raw in (("zeros", bytes(32)), ("rising bytes", bytes(range(32))))
+    ]
+
+
 MAKERS = {
+    "derived-keys": derived_key_cases,
     "channels": channel_cases,
     "frames": frame_cases,
     "control": control_cases,

@@ -10,7 +10,6 @@ from typing import Any
 from unittest import mock
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from meshfold.core import Address
 from meshfold.security import Capability, Grant
@@ -30,6 +29,7 @@ from meshfold_security import (
     channel,
 )
 from meshfold_security.channel_handshake import ChannelOffer, accept_channel
+from meshfold_security.derived_keys import EnrolKey, WrapSecret
 
 __all__ = ("CLUSTER", "LIFE_MS", "NOW_MS", "OTHER", "SECRET", "Mesh", "Party", "StillClock", "channel_sides")
 
@@ -61,6 +61,7 @@ class Party:
         self.identity = mesh.authority.issue_identity(
             node_pub=self.keys.node_pub,
             wrap_pub=self.keys.wrap_pub,
+            channel_pub=self.keys.channel_pub,
             login_pub=self.keys.login_pub,
             name=name,
             roles=("node",),
@@ -119,7 +120,7 @@ def channel_sides(of: dict[str, Any]) -> list[channel.Channel]:
             cluster,
             asker["incarnation"],
             node_pub=answerer["node_pub"],
-            wrap_pub=answerer_keys.wrap_pub,
+            channel_pub=answerer_keys.channel_pub,
             now_ms=0,
         )
         accepted = accept_channel(
@@ -128,7 +129,7 @@ def channel_sides(of: dict[str, Any]) -> list[channel.Channel]:
             answerer["incarnation"],
             offer.message,
             initiator=channel.Party(asker["node_pub"], asker["incarnation"]),
-            wrap_pub=asker_keys.wrap_pub,
+            channel_pub=asker_keys.channel_pub,
             suite=of["suite"],
             now_ms=0,
         )
@@ -136,9 +137,25 @@ def channel_sides(of: dict[str, Any]) -> list[channel.Channel]:
     return [offer.finish(accepted[1], answerer["incarnation"]), accepted[0]]
 
 
+def derived_keys(raw: bytes, link: str, token_id: bytes) -> dict[str, str]:
+    """Return all that is derived from some bytes as a wrapping secret and as an enrol key, in hex."""
+    node, voters = WrapSecret(raw), EnrolKey(raw)
+    keys = {
+        "wrap_pub": node.wrap_pub,
+        "channel_pub": node.channel_pub,
+        "join_pub": voters.join_pub,
+        "voucher_pub": voters.voucher_pub,
+        "invites_key": voters.invites_key(),
+        "broker_secret": voters.broker_secret(),
+        "link_seed": voters.link_seed(link),
+        "token_secret": voters.token_secret(token_id),
+    }
+    return {name: key.hex() for name, key in keys.items()}
+
+
 def _channel_keys(side: dict[str, bytes]) -> NodeKeys:
     unused = Ed25519PrivateKey.generate()
-    keys = NodeKeys(unused, X25519PrivateKey.from_private_bytes(side["wrap_private"]), unused)
+    keys = NodeKeys(unused, WrapSecret(side["wrap_secret"]), unused)
     keys.node_pub = side["node_pub"]
     return keys
 
@@ -190,7 +207,7 @@ class Mesh:
             found[side] = {
                 "node_pub": party.keys.node_pub.hex(),
                 "incarnation": os.urandom(8).hex(),
-                "wrap_private": party.keys.wrap_privates[0].private_bytes_raw().hex(),
+                "wrap_secret": party.keys._wraps[0].raw.hex(),
                 "ephemeral_private": os.urandom(32).hex(),
             }
         return found

@@ -239,7 +239,7 @@ def control(case: dict[str, Any]) -> dict[str, Any]:
     head = header(raw)
     need(head["flags"] == 9, "flags")
     need(len(raw) == 96 + head["meta_len"] + 64, "short")
-    boxed = "wrap_private" in case
+    boxed = "wrap_secret" in case
     if boxed:
         need(head["address"] == bytes.fromhex(case["recipient_tag"]), "address")
     need(head["sender"] == sha(sender)[:8], "member")
@@ -260,8 +260,31 @@ def control(case: dict[str, Any]) -> dict[str, Any]:
     return {"kind": head["kind"], "body": body.hex()}
 
 
+def derived_private(secret: str, label: bytes) -> X25519PrivateKey:
+    return X25519PrivateKey.from_private_bytes(hkdf(bytes.fromhex(secret), label, None))
+
+
+def derived_keys(case: dict[str, Any]) -> dict[str, Any]:
+    """Derive the key of each protocol from a secret."""
+    pairs = {
+        "wrap_pub": b"MF1 wrapping key",
+        "channel_pub": b"MC1 channel key",
+        "join_pub": b"MF1 join key",
+        "voucher_pub": b"MT1 voucher key",
+    }
+    secrets = {
+        "invites_key": b"MF1 invites",
+        "broker_secret": b"MF1 NATS",
+        "link_seed": b"MT1 link " + case["link"].encode(),
+        "token_secret": b"MT1 token " + bytes.fromhex(case["token_id"]),
+    }
+    found = {name: public_of(derived_private(case["input"], label)) for name, label in pairs.items()}
+    found |= {name: hkdf(bytes.fromhex(case["input"]), label, None) for name, label in secrets.items()}
+    return {name: key.hex() for name, key in found.items()}
+
+
 def unwrap(case: dict[str, Any], box: bytes, info: bytes, reason: str) -> bytes:
-    private = X25519PrivateKey.from_private_bytes(bytes.fromhex(case["wrap_private"]))
+    private = derived_private(case["wrap_secret"], b"MF1 wrapping key")
     try:
         return HPKE.decrypt(box, private, info=info)
     except (InvalidTag, ValueError):
@@ -359,7 +382,9 @@ def identity(case: dict[str, Any]) -> dict[str, Any]:
     """Decode an identity."""
     raw = bytes.fromhex(case["input"])
     cursor = Cursor(raw)
-    magic, version, cluster, _, node, wrap, login, _, after = cursor.numbers(">2sB16s16s32s32s32sQQ")
+    magic, version, cluster, _, node, wrap, static, login, _, after = cursor.numbers(
+        ">2sB16s16s32s32s32s32sQQ"
+    )
     need(magic == b"ID", "magic")
     need(version == 1, "version")
     name = cursor.text()
@@ -370,14 +395,17 @@ def identity(case: dict[str, Any]) -> dict[str, Any]:
     signature = cursor.take(64)
     cursor.end()
     check_ed(node)
-    u = int.from_bytes(wrap, "little")
-    need(u < P and X25519_ok(wrap), "key")
+    check_x25519(wrap, static)
     check_ed(login)
     need(cluster == bytes.fromhex(case["cluster"]), "cluster")
     need(issuer.hex() in case["issuers"], "root")
     need(case["now_ms"] <= after + 5000, "time")
     signed(issuer, b"ID1 identity", raw[:-64], signature)
     return {"node_pub": node.hex(), "name": name, "roles": roles}
+
+
+def check_x25519(*pubs: bytes) -> None:
+    need(all(int.from_bytes(pub, "little") < P and X25519_ok(pub) for pub in pubs), "key")
 
 
 def X25519_ok(pub: bytes) -> bool:
@@ -392,7 +420,7 @@ def X25519_ok(pub: bytes) -> bool:
 
 
 def key_packet(case: dict[str, Any]) -> dict[str, Any]:
-    """Decode a key packet with the private key `wrap_private`."""
+    """Decode a key packet with the wrapping key of `wrap_secret`."""
     raw = bytes.fromhex(case["input"])
     cursor = Cursor(raw)
     voter, grantee, _, size = cursor.numbers(">8s8sQI")
@@ -525,16 +553,16 @@ def wrap(case: dict[str, Any]) -> dict[str, Any]:
     """Decode the record of a wrapping key."""
     raw = bytes.fromhex(case["input"])
     cursor = Cursor(raw)
-    magic, version, cluster, node, pub, counter = cursor.numbers(">2sB16s32s32sI")
+    magic, version, cluster, node, pub, static, counter = cursor.numbers(">2sB16s32s32s32sI")
     signature = cursor.take(64)
     cursor.end()
     need(magic == b"WR", "magic")
     need(version == 1, "version")
     need(cluster == bytes.fromhex(case["cluster"]), "cluster")
     need(node == bytes.fromhex(case["node_pub"]), "member")
-    need(int.from_bytes(pub, "little") < P and X25519_ok(pub), "key")
+    check_x25519(pub, static)
     signed(node, b"ID1 wrap", raw[:-64], signature)
-    return {"wrap_pub": pub.hex(), "counter": counter}
+    return {"wrap_pub": pub.hex(), "channel_pub": static.hex(), "counter": counter}
 
 
 class Noise:
@@ -587,25 +615,28 @@ def enrolment(case: dict[str, Any]) -> dict[str, Any]:
     cluster = bytes.fromhex(case["cluster"])
     need(len(raw) > 16, "short")
     need(raw[:16] == sha(b"MF1 token id\0" + secret)[:16], "member")
-    static = X25519PrivateKey.from_private_bytes(bytes.fromhex(case["wrap_private"]))
+    static = derived_private(case["enrol_key"], b"MF1 join key")
     payload = join_payload(raw[16:], cluster, secret, static)
-    need(len(payload) == 32 + 176, "short")
+    need(len(payload) == 32 + 208, "short")
     body = payload[32:]
     names = b"".join(bytes([len(part.encode())]) + part.encode() for part in case["names"])
-    head = cluster + bytes.fromhex(case["authority"] + case["enrol_pub"]) + raw[:16]
+    head = cluster + bytes.fromhex(case["authority"] + case["join_pub"]) + raw[:16]
     need(payload[:32] == sha(head + struct.pack(">QB", case["expires_ms"], 0) + names), "altered")
-    need(int.from_bytes(body[32:64], "little") < P and X25519_ok(body[32:64]), "key")
-    check_ed(body[64:96])
-    signed(body[:32], b"MF1 enrol request", cluster + raw[:16] + body[:112], body[112:])
-    return {"node_pub": body[:32].hex(), "wrap_pub": body[32:64].hex(), "login_pub": body[64:96].hex()}
+    check_x25519(body[32:64], body[64:96])
+    check_ed(body[96:128])
+    signed(body[:32], b"MF1 enrol request", cluster + raw[:16] + body[:144], body[144:])
+    fields = ("node_pub", "wrap_pub", "channel_pub", "login_pub")
+    return {field: body[32 * place :][:32].hex() for place, field in enumerate(fields)}
 
 
 def channel_keys(case: dict[str, Any]) -> bytes:
     asker, answerer = case["asker"], case["answerer"]
-    static, ephemeral, their_static, their_ephemeral = (
-        X25519PrivateKey.from_private_bytes(bytes.fromhex(side[key]))
+    static, their_static = (
+        derived_private(side["wrap_secret"], b"MC1 channel key") for side in (asker, answerer)
+    )
+    ephemeral, their_ephemeral = (
+        X25519PrivateKey.from_private_bytes(bytes.fromhex(side["ephemeral_private"]))
         for side in (asker, answerer)
-        for key in ("wrap_private", "ephemeral_private")
     )
     parties = case["cluster"] + asker["node_pub"] + asker["incarnation"] + answerer["node_pub"]
     noise = Noise("IK", b"MC1 channel" + bytes.fromhex(parties), their_static)
@@ -650,6 +681,7 @@ def channel(case: dict[str, Any]) -> dict[str, Any]:
 
 
 DECODERS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
+    "derived-keys": derived_keys,
     "channels": channel,
     "frames": frame,
     "control": control,

@@ -23,7 +23,7 @@ ANSWERER = NodeKeys.generate()
 
 def new_offer(responder: NodeKeys = ANSWERER) -> ChannelOffer:
     return ChannelOffer(
-        ASKER, CLUSTER, b"1" * 8, node_pub=responder.node_pub, wrap_pub=responder.wrap_pub, now_ms=0
+        ASKER, CLUSTER, b"1" * 8, node_pub=responder.node_pub, channel_pub=responder.channel_pub, now_ms=0
     )
 
 
@@ -33,7 +33,7 @@ def accept(message: bytes, **changes: Any) -> Any:
         "cluster": CLUSTER,
         "incarnation": b"2" * 8,
         "initiator": Party(ASKER.node_pub, b"1" * 8),
-        "wrap_pub": ASKER.wrap_pub,
+        "channel_pub": ASKER.channel_pub,
         "suite": 1,
     }
     return accept_channel(message=message, now_ms=0, **arguments | changes)
@@ -88,7 +88,7 @@ def test_the_keys_are_bound_to_both_identities_and_incarnations() -> None:
     ):
         with pytest.raises(FrameRejected):
             accept(offer.message, **changes)
-    assert accept(offer.message, wrap_pub=ANSWERER.wrap_pub) is None
+    assert accept(offer.message, channel_pub=ANSWERER.channel_pub) is None
     for reply in (accept(new_offer().message)[1], accept(offer.message, incarnation=b"3" * 8)[1]):
         with pytest.raises(FrameRejected):
             offer.finish(reply, b"2" * 8)

@@ -156,9 +156,10 @@ def test_weak_and_wrong_keys_are_refused_at_enrolment(mesh: Mesh) -> None:
     weak += [(p + by).to_bytes(32, "little") for by in range(19)]
     weak += [os.urandom(size) for size in range(200) if size != 32]
     good = mesh.edge.keys
+    names = ("node_pub", "wrap_pub", "channel_pub", "login_pub")
     for raw in weak:
-        for name in ("node_pub", "wrap_pub", "login_pub"):
-            fields = {"node_pub": good.node_pub, "wrap_pub": good.wrap_pub, "login_pub": good.login_pub}
+        for name in names:
+            fields = {other: getattr(good, other) for other in names}
             fields[name] = raw
             found = refused_as(
                 lambda fields=fields: mesh.authority.issue_identity(  # type: ignore[misc]

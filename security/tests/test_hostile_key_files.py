@@ -87,4 +87,4 @@ def test_a_broker_that_chooses_its_nonce_gets_no_signature_of_the_identity() -> 
             Ed25519PublicKey.from_public_bytes(keys.node_pub).verify(signature, nonce)
         with pytest.raises(FrameRejected):
             verify(keys.node_pub, domain, wanted[number % len(wanted)], signature)
-    assert len({keys.node_pub, keys.login_pub, keys.wrap_pub}) == 3
+    assert len({keys.node_pub, keys.login_pub, keys.wrap_pub, keys.channel_pub}) == 4

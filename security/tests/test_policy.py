@@ -26,6 +26,7 @@ class Voters:
             identity = mesh.authority.issue_identity(
                 node_pub=keys.node_pub,
                 wrap_pub=keys.wrap_pub,
+                channel_pub=keys.channel_pub,
                 login_pub=keys.login_pub,
                 name=f"voter-{number}",
                 roles=("voter",),

@@ -43,7 +43,8 @@ def secrets_of(mesh: Mesh) -> list[bytes]:
         keys = party.keys
         assert keys._sign is not None and keys._login is not None
         found += [keys._sign.private_bytes_raw(), keys._login.private_bytes_raw()]
-        found += [private.private_bytes_raw() for private in keys.wrap_privates]
+        found += [private.private_bytes_raw() for private in (*keys.wrap_privates, *keys.channel_privates)]
+        found += [secret.raw for secret in keys._wraps]
         found += party.keyring._slots.values()
         found += [key for _, _, key in party.keyring._members]
     found += mesh.tree.store._roots.values()

@@ -29,11 +29,12 @@ from meshfold_security import (
     WrapRecord,
 )
 from meshfold_security.channel_table import open_reset
+from meshfold_security.derived_keys import EnrolKey, WrapSecret
 from meshfold_security.epochs import DEPTH, Epochs
 from meshfold_security.issuer import Trust
 from meshfold_security.join import JoinToken, open_request
 from meshfold_security.voter_list import VoterList
-from security.tests.parties import CLUSTER, NOW_MS, StillClock, channel_sides
+from security.tests.parties import CLUSTER, NOW_MS, StillClock, channel_sides, derived_keys
 from security.tests.second_decoder import DECODERS, Refused
 
 FOLDER = Path(__file__).resolve().parent.parent / "vectors"
@@ -56,11 +57,11 @@ class Everyone:
 
 
 def keys_of(text: str) -> NodeKeys:
-    """Return the three private keys of a case."""
+    """Return the keys of a case."""
     raw = bytes.fromhex(text)
     return NodeKeys(
         Ed25519PrivateKey.from_private_bytes(raw[:32]),
-        X25519PrivateKey.from_private_bytes(raw[32:64]),
+        WrapSecret(raw[32:64]),
         Ed25519PrivateKey.from_private_bytes(raw[64:]),
     )
 
@@ -188,27 +189,26 @@ def our_wrap(case: dict[str, Any]) -> dict[str, Any]:
     cluster = bytes.fromhex(case["cluster"])
     node_pub = bytes.fromhex(case["node_pub"])
     one = WrapRecord.parse(bytes.fromhex(case["input"]), cluster=cluster, node_pub=node_pub)
-    return {"wrap_pub": one.wrap_pub.hex(), "counter": one.counter}
+    return {"wrap_pub": one.wrap_pub.hex(), "channel_pub": one.channel_pub.hex(), "counter": one.counter}
 
 
 def our_enrolment(case: dict[str, Any]) -> dict[str, Any]:
     """A join request."""
     mesh, name, *roles = case["names"]
-    cluster, authority, enrol, secret = (
-        bytes.fromhex(case[key]) for key in ("cluster", "authority", "enrol_pub", "secret")
+    cluster, authority, join_pub, secret = (
+        bytes.fromhex(case[key]) for key in ("cluster", "authority", "join_pub", "secret")
     )
-    token = JoinToken(mesh, cluster, authority, enrol, secret, name, tuple(roles), NOW_MS, "nats://x")
+    token = JoinToken(mesh, cluster, authority, join_pub, secret, name, tuple(roles), NOW_MS, "nats://x")
     data = bytes.fromhex(case["input"])
     if data[:16] != token.id:
         raise FrameRejected("member", "no such token")
-    found = open_request(
-        data, token, X25519PrivateKey.from_private_bytes(bytes.fromhex(case["wrap_private"]))
-    )
+    found = open_request(data, token, EnrolKey(bytes.fromhex(case["enrol_key"])).join_private)
     if found.is_altered:
         raise Refused("altered")
     return {
         "node_pub": found.node_pub.hex(),
         "wrap_pub": found.wrap_pub.hex(),
+        "channel_pub": found.channel_pub.hex(),
         "login_pub": found.login_pub.hex(),
     }
 
@@ -232,7 +232,13 @@ def our_channel(case: dict[str, Any]) -> dict[str, Any]:
     return {"body": bodies[-1].hex()}
 
 
+def our_derived_keys(case: dict[str, Any]) -> dict[str, Any]:
+    """The keys of a secret."""
+    return derived_keys(bytes.fromhex(case["input"]), case["link"], bytes.fromhex(case["token_id"]))
+
+
 OURS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
+    "derived-keys": our_derived_keys,
     "channels": our_channel,
     "frames": our_frame,
     "control": our_control,
@@ -268,7 +274,7 @@ def test_the_second_decoder_says_what_the_vector_expects(form: str, case: dict[s
     assert json.loads(json.dumps(found)) == case["expect"]
 
 
-@pytest.mark.parametrize("form", sorted(DECODERS))
+@pytest.mark.parametrize("form", sorted(DECODERS.keys() - {"derived-keys"}))
 def test_both_decoders_refuse_the_same_changes(form: str) -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
@@ -285,6 +291,13 @@ def test_both_decoders_refuse_the_same_changes(form: str) -> None:
             where = f"{case['name']}, bit {bit} of byte {place}, seed {seed}: {ours} and {theirs}"
             assert "refused" in ours, where
             assert "refused" in theirs, where
+
+
+def test_no_two_protocols_share_a_key() -> None:
+    raw = bytes(range(32))
+    public = X25519PrivateKey.from_private_bytes(raw).public_key().public_bytes_raw()
+    keys = [raw.hex(), public.hex(), *derived_keys(raw, "a", b"a").values()]
+    assert len(set(keys)) == len(keys)
 
 
 def test_there_are_enough_of_each() -> None:

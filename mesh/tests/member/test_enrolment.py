@@ -80,7 +80,7 @@ async def test_a_token_with_any_other_text_is_refused(mesh: Mesh) -> None:
         "roles": ("operator",),
         "mesh": "other",
         "authority": bytes(32),
-        "enrol_pub": other.wrap_pub,
+        "join_pub": other.wrap_pub,
         "secret": bytes(32),
         "cluster": bytes([1] * 16),
         "expires_ms": token.expires_ms + HOUR_MS,

@@ -141,8 +141,8 @@ class OwnedWire:
 
     def _imitated(self) -> JoinRequest:
         """A request with the victim's keys, as another authority would have received it."""
-        private = self._rogue.enrol_private
-        token = msgspec.structs.replace(self._victim, enrol_pub=private.public_key().public_bytes_raw())
+        private = self._rogue.enrol_key.join_private
+        token = msgspec.structs.replace(self._victim, join_pub=private.public_key().public_bytes_raw())
         body = new_body(NodeKeys.load(self._folder_of_victim), token)
         return open_request(JoinAttempt(body, token).request, token, private)
 

@@ -45,6 +45,7 @@ def age(mesh: LocalMesh, folder: Path) -> Identity:
     old = authority_of(mesh).issuer.issue_identity(
         node_pub=known.node_pub,
         wrap_pub=known.wrap_pub,
+        channel_pub=known.channel_pub,
         login_pub=known.login_pub,
         name=known.name,
         roles=known.roles,

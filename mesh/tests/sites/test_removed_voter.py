@@ -31,8 +31,8 @@ from meshfold_mesh.sites.relay_connection import subject_prefix
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.members.invite_log import INVITES
 from meshfold_security import unseal_secret
+from meshfold_security.endorsement import check_endorsement
 from meshfold_security.join import JoinToken
-from meshfold_security.link_keys import check_endorsement, link_seed, token_secret
 from meshfold_security.site_voters import SiteVoters
 from meshfold_security.tunnel import Card, LinkKey
 from meshfold_security.voucher import Voucher
@@ -55,12 +55,12 @@ class Thief:
         return any(secret in content for content in self._files)
 
     def is_end(self, link: str, card: Card) -> bool:
-        seeds = (*self._keys, *(link_seed(issuer, link) for issuer in self._issuers))
+        seeds = (*self._keys, *(issuer.enrol_key.link_seed(link) for issuer in self._issuers))
         return any(LinkKey(seed).tunnel_pub == card.tunnel_pub for seed in seeds)
 
     def gets_of_link(self, link: str, token: SiteToken) -> set[str]:
-        secrets = [token_secret(issuer, token.id) for issuer in self._issuers]
-        public = [issuer.enrol_private.public_key().public_bytes_raw() for issuer in self._issuers]
+        secrets = [issuer.enrol_key.token_secret(token.id) for issuer in self._issuers]
+        public = [issuer.enrol_key.voucher_pub for issuer in self._issuers]
         found = {
             "token": token.secret in secrets or self.has(token.secret),
             "link key": self.is_end(link, token.card),
@@ -184,7 +184,7 @@ async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_tha
         before.raw,
         after.raw,
     ]
-    stolen = [thief.authority.issuer.enrol_private], mirror_of(FUEL.addr, "ship-1").addr
+    stolen = [thief.authority.issuer.enrol_key.voucher_private], mirror_of(FUEL.addr, "ship-1").addr
     assert before.open(*stolen) and before.vector < after.vector
     with pytest.raises(FrameRejected):
         after.open(*stolen)

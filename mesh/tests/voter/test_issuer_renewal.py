@@ -49,6 +49,7 @@ class Papers:
         return self.issuers[signer].issue_identity(
             node_pub=keys.node_pub,
             wrap_pub=keys.wrap_pub,
+            channel_pub=keys.channel_pub,
             login_pub=keys.login_pub,
             name=name,
             roles=("node",),

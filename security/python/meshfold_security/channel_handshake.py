@@ -1,6 +1,6 @@
 """Establishes the keys of a secure channel with `Noise_IK_25519_ChaChaPoly_SHA256`.
 
-The static keys are the wrapping keys of the two nodes. The two messages travel in the boxes of a request and
+The static keys are the channel keys of the two nodes. The two messages travel in the boxes of a request and
 its response, so a channel costs no round trip. With sizes in bytes:
 
     prologue:  "MC1 channel" | cluster 16 | initiator's node key 32 | its incarnation 8
@@ -42,16 +42,16 @@ class ChannelOffer:
         incarnation: bytes,
         *,
         node_pub: bytes,
-        wrap_pub: bytes,
+        channel_pub: bytes,
         now_ms: int,
     ) -> None:
-        """Begin a handshake with the node that has `node_pub` and `wrap_pub`."""
+        """Begin a handshake with the node that has `node_pub` and `channel_pub`."""
         self._ours = Party(keys.node_pub, incarnation)
         self._node_pub = node_pub
         self._begun_ms = now_ms
-        private = keys.wrap_privates[0].private_bytes_raw()
+        private = keys.channel_privates[0].private_bytes_raw()
         prologue = _prologue(cluster, self._ours, node_pub)
-        self._handshake = NoiseHandshake(prologue, os.urandom(32), private, wrap_pub)
+        self._handshake = NoiseHandshake(prologue, os.urandom(32), private, channel_pub)
         #: the first message of the handshake
         self.message = self._handshake.write(b"")
 
@@ -76,25 +76,25 @@ def accept_channel(
     message: bytes,
     *,
     initiator: Party,
-    wrap_pub: bytes,
+    channel_pub: bytes,
     suite: int,
     now_ms: int,
 ) -> tuple[Channel, bytes] | None:
     """Read the first message of a handshake, and return the channel and the second message.
 
-    Returns None if the initiator's static key is not `wrap_pub`, as when it has just replaced that key.
+    Returns None if the initiator's static key is not `channel_pub`, as when it has just replaced that key.
 
-    :param wrap_pub: the newest known wrapping key of the initiator
+    :param channel_pub: the newest known channel key of the initiator
     :raises FrameRejected: with reason `key` if the message is not from `initiator` to this node
     """
     prologue = _prologue(cluster, initiator, keys.node_pub)
-    for private in keys.wrap_privates:
+    for private in keys.channel_privates:
         handshake = NoiseHandshake(prologue, os.urandom(32), private.private_bytes_raw(), None)
         if handshake.read(message) is not None:
             break
     else:
         raise FrameRejected("key", "the channel handshake is invalid")
-    if handshake.theirs() != wrap_pub:
+    if handshake.theirs() != channel_pub:
         return None
     reply = handshake.write(incarnation + bytes([suite]))
     requests, responses, digest = handshake.split()

@@ -3,9 +3,9 @@
 The record binds a node's name and roles to its public keys, and is signed by the mesh's identity key or by an
 issuer. Its layout, with sizes in bytes:
 
-    magic 'ID' | version 1 | cluster 16 | serial 16 | node_pub 32 | wrap_pub 32 | login_pub 32
-    | not_before 8 | not_after 8 (ms) | name (length byte, UTF-8) | n_roles 1 | roles (each as name)
-    | issuer_pub 32 | signature 64
+    magic 'ID' | version 1 | cluster 16 | serial 16 | node_pub 32 | wrap_pub 32 | channel_pub 32
+    | login_pub 32 | not_before 8 | not_after 8 (ms) | name (length byte, UTF-8) | n_roles 1
+    | roles (each as name) | issuer_pub 32 | signature 64
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class Identity:
     serial: bytes
     node_pub: bytes
     wrap_pub: bytes
+    channel_pub: bytes
     login_pub: bytes
     name: str
     roles: tuple[str, ...]
@@ -67,9 +68,8 @@ class Identity:
         :raises FrameRejected: if the record is malformed or contains an unusable key
         """
         reader = Reader(raw)
-        magic, version, cluster, serial, node_pub, wrap_pub, login_pub, not_before, not_after = reader.unpack(
-            ">2sB16s16s32s32s32sQQ"
-        )
+        magic, version, cluster, serial = reader.unpack(">2sB16s16s")
+        node_pub, wrap_pub, channel_pub, login_pub, not_before, not_after = reader.unpack(">32s32s32s32sQQ")
         if magic != b"ID" or version != 1:
             raise FrameRejected("magic" if magic != b"ID" else "version", "not an identity")
         name = reader.text()
@@ -82,10 +82,10 @@ class Identity:
         reader.end()
         check_ed25519_public(node_pub)
         check_x25519_public(wrap_pub)
+        check_x25519_public(channel_pub)
         check_ed25519_public(login_pub)
-        return cls(
-            cluster, serial, node_pub, wrap_pub, login_pub, name, roles, not_before, not_after, issuer, raw
-        )
+        keys = node_pub, wrap_pub, channel_pub, login_pub
+        return cls(cluster, serial, *keys, name, roles, not_before, not_after, issuer, raw)
 
     def due(self, now_ms: int) -> bool:
         """Return whether the identity should be renewed: less than a third of its period is left."""
@@ -123,6 +123,7 @@ class IdentitySigner:
         *,
         node_pub: bytes,
         wrap_pub: bytes,
+        channel_pub: bytes,
         login_pub: bytes,
         name: str,
         roles: tuple[str, ...],
@@ -136,18 +137,20 @@ class IdentitySigner:
         """
         check_ed25519_public(node_pub)
         check_x25519_public(wrap_pub)
+        check_x25519_public(channel_pub)
         check_ed25519_public(login_pub)
         texts = [text.encode() for text in (name, *roles)]
         if any(not 0 < len(text) < 256 for text in texts) or len(roles) > ROLES_MAX:
             raise FrameRejected("size", "a name or role must have 1 to 255 bytes, and a node at most 8 roles")
         body = struct.pack(
-            ">2sB16s16s32s32s32sQQ",
+            ">2sB16s16s32s32s32s32sQQ",
             b"ID",
             1,
             self.cluster,
             os.urandom(16),
             node_pub,
             wrap_pub,
+            channel_pub,
             login_pub,
             not_before_ms,
             not_after_ms,

@@ -3,7 +3,7 @@
 An issuer is comparable to an intermediate certificate authority. The root's identity key signs a certificate
 (IC1) for each issuer. Its layout, with sizes in bytes:
 
-    magic 'IC' | version 1 | cluster 16 | identity_pub 32 | grant_pub 32 | enrol_pub 32 (X25519)
+    magic 'IC' | version 1 | cluster 16 | identity_pub 32 | grant_pub 32 | join_pub 32 (X25519)
     | not_before 8 | not_after 8 (ms) | root_pub 32 | signature 64
 
 A grant from an issuer is a chain whose first link is the delegation, which the root's grant key signed for
@@ -21,13 +21,13 @@ from pathlib import Path
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_core.model.registry import Action
 from meshfold_security.authority import Authority, Signer
 from meshfold_security.capability import Capability
 from meshfold_security.codec import Reader
+from meshfold_security.derived_keys import EnrolKey
 from meshfold_security.grant import NO_END, Grant
 from meshfold_security.keys import check_ed25519_public, check_x25519_public, load_secret, save_secret, verify
 
@@ -50,7 +50,7 @@ class IssuerCertificate:
     cluster: bytes
     identity_pub: bytes
     grant_pub: bytes
-    enrol_pub: bytes
+    join_pub: bytes
     not_before_ms: int
     not_after_ms: int
     root_pub: bytes
@@ -63,14 +63,14 @@ class IssuerCertificate:
         :raises FrameRejected: if the certificate is malformed or contains an unusable key
         """
         reader = Reader(raw)
-        magic, version, cluster, identity, grant, enrol, before, after, root, _ = reader.unpack(_FORM)
+        magic, version, cluster, identity, grant, join, before, after, root, _ = reader.unpack(_FORM)
         reader.end()
         if magic != b"IC" or version != 1:
             raise FrameRejected("magic" if magic != b"IC" else "version", "not the certificate of an issuer")
         check_ed25519_public(identity)
         check_ed25519_public(grant)
-        check_x25519_public(enrol)
-        return cls(cluster, identity, grant, enrol, before, after, root, raw)
+        check_x25519_public(join)
+        return cls(cluster, identity, grant, join, before, after, root, raw)
 
     def verify(self, *, cluster: bytes, root_pub: bytes) -> None:
         """Check the mesh, the root and the signature. The caller checks the validity period.
@@ -161,12 +161,12 @@ class Issuer(Signer):
         self,
         identity_key: Ed25519PrivateKey,
         grant_key: Ed25519PrivateKey,
-        enrol_key: X25519PrivateKey,
+        enrol_key: EnrolKey,
         certificate: IssuerCertificate,
         delegation: Grant,
     ) -> None:
         super().__init__(certificate.cluster, identity_key, grant_key, delegation)
-        self.enrol_private = enrol_key
+        self.enrol_key = enrol_key
         self.certificate = certificate
         self.delegation = delegation
 
@@ -185,14 +185,14 @@ class Issuer(Signer):
         """Generate the keys of a new issuer and certify them with the root's keys."""
         return cls._certified(
             authority,
-            (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), X25519PrivateKey.generate()),
+            (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), EnrolKey.generate()),
             not_before_ms,
             not_after_ms,
         )
 
     def sibling(self, authority: Authority, *, not_before_ms: int, not_after_ms: int) -> Issuer:
         """Generate an issuer with signing keys of its own, which opens the same join requests as this one."""
-        keys = (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), self.enrol_private)
+        keys = (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), self.enrol_key)
         return self._certified(authority, keys, not_before_ms, not_after_ms)
 
     def with_enrol_key(self, key: bytes) -> Issuer:
@@ -200,8 +200,7 @@ class Issuer(Signer):
 
         Do not save the copy, because its certificate still contains the original key.
         """
-        enrol_key = X25519PrivateKey.from_private_bytes(key)
-        return Issuer(self._identity_key, self._grant_key, enrol_key, self.certificate, self.delegation)
+        return Issuer(self._identity_key, self._grant_key, EnrolKey(key), self.certificate, self.delegation)
 
     def sign_with_certificate(self, domain: bytes, data: bytes) -> bytes:
         """Return this issuer's certificate, followed by its signature of the data.
@@ -214,7 +213,7 @@ class Issuer(Signer):
     def _certified(
         cls,
         authority: Authority,
-        keys: tuple[Ed25519PrivateKey, Ed25519PrivateKey, X25519PrivateKey],
+        keys: tuple[Ed25519PrivateKey, Ed25519PrivateKey, EnrolKey],
         not_before_ms: int,
         not_after_ms: int,
     ) -> Issuer:
@@ -227,7 +226,7 @@ class Issuer(Signer):
             authority.cluster,
             identity.public_key().public_bytes_raw(),
             grant_pub,
-            enrol.public_key().public_bytes_raw(),
+            enrol.join_pub,
             not_before_ms,
             not_after_ms,
             authority.identity_pub,
@@ -248,7 +247,7 @@ class Issuer(Signer):
         return {
             "identity.key": self._identity_key.private_bytes_raw(),
             "grant.key": self._grant_key.private_bytes_raw(),
-            "enrol.key": self.enrol_private.private_bytes_raw(),
+            "enrol.key": self.enrol_key.raw,
             "certificate": self.certificate.raw,
             "delegation": self.delegation.raw,
         }
@@ -273,7 +272,7 @@ class Issuer(Signer):
         return cls(
             Ed25519PrivateKey.from_private_bytes(load_secret(directory / "identity.key")),
             Ed25519PrivateKey.from_private_bytes(load_secret(directory / "grant.key")),
-            X25519PrivateKey.from_private_bytes(load_secret(directory / "enrol.key")),
+            EnrolKey(load_secret(directory / "enrol.key")),
             certificate,
             delegation,
         )

@@ -9,7 +9,7 @@ join.
 This module only encodes and decodes messages. Their layouts, with sizes in bytes:
 
     request:  token_id 16 | Noise message 1, with the payload: SHA-256 of the token's claims 32 | body
-    body:     node_pub 32 | wrap_pub 32 | login_pub 32 | nonce 16 | signature 64 by node_pub
+    body:     node_pub 32 | wrap_pub 32 | channel_pub 32 | login_pub 32 | nonce 16 | signature 64 by node_pub
     response: Noise message 2, without a payload 48 | result, encrypted with the responder's key
     result:   1 (granted) | signature 64 by the issuer | document
               2 (rejected) | code and message (length byte each)
@@ -58,7 +58,7 @@ REQUEST_DOMAIN: Final = b"MF1 enrol request"
 RESPONSE_DOMAIN: Final = b"MF1 enrol answer"
 #: Length of the part after the dash in the names of a fleet's nodes.
 FLEET_SUFFIX_CHARS: Final = 8
-BODY_BYTES: Final = 32 * 3 + 16 + 64
+BODY_BYTES: Final = 32 * 4 + 16 + 64
 DIGEST_BYTES: Final = 32
 #: The length of the second Noise message.
 REPLY_BYTES: Final = 48
@@ -75,7 +75,7 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     cluster: bytes
     #: SHA-256 of the authority's two public keys and the cluster id
     authority: bytes
-    enrol_pub: bytes
+    join_pub: bytes
     secret: bytes
     name: str
     roles: tuple[str, ...]
@@ -134,7 +134,7 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
                 item="token",
             ) from None
         try:
-            check_x25519_public(token.enrol_pub)
+            check_x25519_public(token.join_pub)
         except FrameRejected:
             raise ConfigError(
                 "the join token contains an unusable key",
@@ -159,7 +159,7 @@ def _claims(token: JoinToken) -> bytes:
     """Hash all that a token states. Each part has a fixed length or is preceded by its length."""
     names = [token.mesh, token.name, *token.roles]
     texts = b"".join(bytes([len(name.encode())]) + name.encode() for name in names)
-    fixed = token.cluster + token.authority + token.enrol_pub + token.id + token.expires_ms.to_bytes(8)
+    fixed = token.cluster + token.authority + token.join_pub + token.id + token.expires_ms.to_bytes(8)
     return hashlib.sha256(fixed + bytes([token.fleet]) + texts).digest()
 
 
@@ -174,7 +174,7 @@ def _result_key(handshake: NoiseHandshake) -> SectionKey:
 
 def new_body(keys: NodeKeys, token: JoinToken) -> bytes:
     """Create the body of a join request. Keep it for retries: the same body gets the same response."""
-    body = keys.node_pub + keys.wrap_pub + keys.login_pub + os.urandom(16)
+    body = keys.node_pub + keys.wrap_pub + keys.channel_pub + keys.login_pub + os.urandom(16)
     return body + keys.sign(REQUEST_DOMAIN, token.cluster + token.id + body)
 
 
@@ -183,7 +183,7 @@ class JoinAttempt:
 
     def __init__(self, body: bytes, token: JoinToken) -> None:
         self._name = token.name
-        self._handshake = _handshake(token, None, token.enrol_pub)
+        self._handshake = _handshake(token, None, token.join_pub)
         #: the message for the issuer
         self.request = token.id + self._handshake.write(_claims(token) + body)
 
@@ -218,6 +218,7 @@ class JoinRequest:
 
     node_pub: bytes
     wrap_pub: bytes
+    channel_pub: bytes
     login_pub: bytes
     body: bytes
     #: whether the sender's token states something else than the one that was issued
@@ -241,13 +242,13 @@ class JoinRequest:
         return reply + _result_key(self._handshake).seal(0, result, b"")
 
 
-def open_request(data: bytes, token: JoinToken, enrol_private: X25519PrivateKey) -> JoinRequest:
+def open_request(data: bytes, token: JoinToken, join_private: X25519PrivateKey) -> JoinRequest:
     """Decrypt and check a request, on the issuer's side.
 
     :param token: the token as it was issued
     :raises FrameRejected: with reason `tag`, `short`, `key` or `sig`
     """
-    handshake = _handshake(token, enrol_private.private_bytes_raw(), None)
+    handshake = _handshake(token, join_private.private_bytes_raw(), None)
     payload = handshake.read(data[16:])
     if payload is None:
         raise FrameRejected("tag", "the join request cannot be decrypted")
@@ -256,13 +257,15 @@ def open_request(data: bytes, token: JoinToken, enrol_private: X25519PrivateKey)
     body = payload[DIGEST_BYTES:]
     node_pub = body[:32]
     wrap_pub = body[32:64]
-    login_pub = body[64:96]
+    channel_pub = body[64:96]
+    login_pub = body[96:128]
     check_x25519_public(wrap_pub)
+    check_x25519_public(channel_pub)
     check_ed25519_public(login_pub)
-    verify(node_pub, REQUEST_DOMAIN, token.cluster + token.id + body[:112], body[112:])
+    verify(node_pub, REQUEST_DOMAIN, token.cluster + token.id + body[:-64], body[-64:])
     claims = _claims(token)
     return JoinRequest(
-        node_pub, wrap_pub, login_pub, body, payload[:DIGEST_BYTES] != claims, claims, handshake
+        node_pub, wrap_pub, channel_pub, login_pub, body, payload[:DIGEST_BYTES] != claims, claims, handshake
     )
 
 

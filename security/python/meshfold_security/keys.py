@@ -1,9 +1,10 @@
 """The private keys of a node, and strict validation of public keys.
 
-A node has three keys, and each has a single purpose:
+A node has four keys, and each has a single purpose:
 
 - `sign` signs frames and records. It is the identity of the node.
 - `wrap` decrypts what other nodes encrypt for this one.
+- `channel` authenticates the handshakes of secure channels. It comes from the same file as `wrap`.
 - `login` signs the nonce of the NATS server. The server chooses that nonce, so this must not be the identity
   key.
 """
@@ -24,6 +25,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_native import SigningKey, VerifyingKey
+from meshfold_security.derived_keys import SECRET_BYTES, WrapSecret
 from meshfold_security.fork import ForkGuarded
 
 __all__ = (
@@ -64,7 +66,6 @@ _SMALL_ORDER_U: Final = frozenset(
         _P - 1,
     )
 )
-SECRET_BYTES: Final = 32
 #: File name of a new wrapping key, until the old one is overwritten.
 WRAP_COMING: Final = "wrap.key.new"
 
@@ -196,7 +197,7 @@ def _finish_rotation(directory: Path) -> None:
 
 
 class NodeKeys(ForkGuarded):
-    """The three private keys of a node.
+    """The private keys of a node.
 
     Its `repr` does not show them, and they are erased in a forked child.
     """
@@ -204,18 +205,19 @@ class NodeKeys(ForkGuarded):
     def __init__(
         self,
         sign: Ed25519PrivateKey,
-        wrap: X25519PrivateKey,
+        wrap: WrapSecret,
         login: Ed25519PrivateKey,
         directory: Path | None = None,
     ) -> None:
         super().__init__()
         self._sign: Ed25519PrivateKey | None = sign
-        self._wraps: tuple[X25519PrivateKey, ...] = (wrap,)
+        self._wraps: tuple[WrapSecret, ...] = (wrap,)
         self._signer: SigningKey | None = SigningKey(sign.private_bytes_raw())
         self._login: Ed25519PrivateKey | None = login
         self._directory = directory
         self.node_pub = sign.public_key().public_bytes_raw()
-        self.wrap_pub = wrap.public_key().public_bytes_raw()
+        self.wrap_pub = wrap.wrap_pub
+        self.channel_pub = wrap.channel_pub
         self.login_pub = login.public_key().public_bytes_raw()
         self.tag = tag_of(self.node_pub)
 
@@ -226,7 +228,7 @@ class NodeKeys(ForkGuarded):
         :raises ConfigError: if the random source is constant or repeats itself
         """
         check_random_source()
-        return cls(Ed25519PrivateKey.generate(), X25519PrivateKey.generate(), Ed25519PrivateKey.generate())
+        return cls(Ed25519PrivateKey.generate(), WrapSecret.generate(), Ed25519PrivateKey.generate())
 
     @classmethod
     def load(cls, directory: Path) -> NodeKeys:
@@ -237,7 +239,7 @@ class NodeKeys(ForkGuarded):
         _finish_rotation(directory)
         return cls(
             Ed25519PrivateKey.from_private_bytes(load_secret(directory / "sign.key")),
-            X25519PrivateKey.from_private_bytes(load_secret(directory / "wrap.key")),
+            WrapSecret(load_secret(directory / "wrap.key")),
             Ed25519PrivateKey.from_private_bytes(load_secret(directory / "login.key")),
             directory,
         )
@@ -247,7 +249,7 @@ class NodeKeys(ForkGuarded):
         assert self._sign is not None
         assert self._login is not None
         save_secret(directory / "sign.key", self._sign.private_bytes_raw())
-        save_secret(directory / "wrap.key", self._wraps[0].private_bytes_raw())
+        save_secret(directory / "wrap.key", self._wraps[0].raw)
         save_secret(directory / "login.key", self._login.private_bytes_raw())
         self._directory = directory
 
@@ -255,22 +257,29 @@ class NodeKeys(ForkGuarded):
     def wrap_privates(self) -> tuple[X25519PrivateKey, ...]:
         """The wrapping keys, newest first. The previous one is kept in memory only, until `drop_old_wrap`."""
         self.check_fork()
-        return self._wraps
+        return tuple(secret.wrap_private for secret in self._wraps)
+
+    @property
+    def channel_privates(self) -> tuple[X25519PrivateKey, ...]:
+        """The channel keys that belong to `wrap_privates`."""
+        self.check_fork()
+        return tuple(secret.channel_private for secret in self._wraps)
 
     def rotate_wrap(self) -> None:
-        """Generate a new wrapping key, and overwrite the file of the old one.
+        """Generate a new wrapping key and channel key, and overwrite the file of the old ones.
 
         After that, key packets that an attacker recorded earlier can no longer be decrypted.
         """
         self.check_fork()
-        fresh = X25519PrivateKey.generate()
+        fresh = WrapSecret.generate()
         if self._directory is not None:
             coming = self._directory / WRAP_COMING
             coming.unlink(missing_ok=True)
-            save_secret(coming, fresh.private_bytes_raw())
+            save_secret(coming, fresh.raw)
             _finish_rotation(self._directory)
         self._wraps = (fresh, *self._wraps[:1])
-        self.wrap_pub = fresh.public_key().public_bytes_raw()
+        self.wrap_pub = fresh.wrap_pub
+        self.channel_pub = fresh.channel_pub
 
     def drop_old_wrap(self) -> None:
         """Erase the previous wrapping key.

@@ -19,6 +19,7 @@ class ReplicaKeys(NamedTuple):
 
     node_pub: bytes
     wrap_pub: bytes
+    channel_pub: bytes
     login_pub: bytes
     node_signature: bytes
     login_signature: bytes
@@ -26,15 +27,15 @@ class ReplicaKeys(NamedTuple):
     @classmethod
     def of(cls, keys: NodeKeys, member_pub: bytes) -> ReplicaKeys:
         """Sign the keys of a replica of the member with this key."""
-        signed = member_pub + keys.node_pub + keys.wrap_pub + keys.login_pub
+        signed = member_pub + keys.node_pub + keys.wrap_pub + keys.channel_pub + keys.login_pub
         signatures = keys.sign(DOMAIN, signed), keys.login_sign(DOMAIN + b"\0" + signed)
-        return cls(keys.node_pub, keys.wrap_pub, keys.login_pub, *signatures)
+        return cls(keys.node_pub, keys.wrap_pub, keys.channel_pub, keys.login_pub, *signatures)
 
     def verify(self, member_pub: bytes) -> None:
         """Check that both signatures were created for the member with this key.
 
         :raises FrameRejected: with reason `sig` or `key` if one is not
         """
-        signed = member_pub + self.node_pub + self.wrap_pub + self.login_pub
+        signed = member_pub + self.node_pub + self.wrap_pub + self.channel_pub + self.login_pub
         verify(self.node_pub, DOMAIN, signed, self.node_signature)
         verify(self.login_pub, DOMAIN, signed, self.login_signature)

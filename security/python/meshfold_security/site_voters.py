@@ -3,7 +3,7 @@
 Certificates of issuers do not expire at another site, so without this statement a removed voter could keep
 signing vouchers. The layout, with sizes in bytes:
 
-    public enrol key 32 | signature 64 by the issuer of a listed voter, over the other two parts | voter list
+    voucher key 32 | signature 64 by the issuer of a listed voter, over the other two parts | voter list
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ class SiteVoters(NamedTuple):
 
     voters: VoterList
     #: the key for which vouchers to that site are encrypted
-    enrol_pub: bytes
+    voucher_pub: bytes
 
     @staticmethod
     def write(issuer: Issuer, voters: VoterList) -> bytes:
         """Sign a statement as a voter. The issuer must have the current enrol key."""
-        enrol_pub = issuer.enrol_private.public_key().public_bytes_raw()
-        return enrol_pub + issuer.sign(DOMAIN, enrol_pub + voters.encode()) + voters.encode()
+        voucher_pub = issuer.enrol_key.voucher_pub
+        return voucher_pub + issuer.sign(DOMAIN, voucher_pub + voters.encode()) + voters.encode()
 
     @classmethod
     def check(cls, raw: bytes, card: Card) -> SiteVoters:
@@ -43,13 +43,13 @@ class SiteVoters(NamedTuple):
         :raises FrameRejected: if the list is not in force in that mesh, or none of its voters has signed
         """
         reader = Reader(raw)
-        enrol_pub = reader.take(32)
+        voucher_pub = reader.take(32)
         signature = reader.take(64)
-        check_x25519_public(enrol_pub)
+        check_x25519_public(voucher_pub)
         voters = VoterList.parse(raw[reader.at :])
         voters.verify(Trust(card.cluster, card.identity_root, card.grant_root))
         for voter in voters.voters if voters.has_majority else ():
             with contextlib.suppress(FrameRejected):
-                verify(voter.certificate.identity_pub, DOMAIN, enrol_pub + raw[reader.at :], signature)
-                return cls(voters, enrol_pub)
+                verify(voter.certificate.identity_pub, DOMAIN, voucher_pub + raw[reader.at :], signature)
+                return cls(voters, voucher_pub)
         raise FrameRejected("sig", "the voter list is not in force, or none of its voters has sent it")

@@ -172,7 +172,7 @@ class Voucher:
         """
         verify(self.producer.node_pub, MEMBERSHIP_DOMAIN, self.fingerprint.encode(), self.membership)
 
-    def open(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address) -> dict[str, bytes]:
+    def open(self, voucher_keys: Iterable[X25519PrivateKey], mirror: Address) -> dict[str, bytes]:
         """Return the keys by class, as a voter of the receiving mesh.
 
         :raises FrameRejected: with reason `unwrap` if they are for another mesh or mirror, `commit` if they
@@ -180,7 +180,7 @@ class Voucher:
         """
         box = self.raw[-BOX_BYTES:]
         try:
-            both = unwrap(box, enrol_keys, DOMAIN + mirror.text.encode(), "the voucher")
+            both = unwrap(box, voucher_keys, DOMAIN + mirror.text.encode(), "the voucher")
         except FrameRejected:
             raise FrameRejected("unwrap", f"the voucher is not for {mirror.short} of this mesh") from None
         keys = {"m": both[:32], "d": both[32:]}
@@ -188,12 +188,12 @@ class Voucher:
             self.key_of(keys, key_class, self.address, self.vector)
         return keys
 
-    def forward(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address, voters_pub: bytes) -> bytes:
+    def forward(self, voucher_keys: Iterable[X25519PrivateKey], mirror: Address, voters_pub: bytes) -> bytes:
         """Return the same statement, with the keys encrypted for the voters of a third mesh.
 
         Raises the same errors as `open`.
         """
-        return self.raw[:-BOX_BYTES] + _box(self.open(enrol_keys, mirror), voters_pub, mirror)
+        return self.raw[:-BOX_BYTES] + _box(self.open(voucher_keys, mirror), voters_pub, mirror)
 
     def key_of(
         self, keys: Mapping[str, bytes], key_class: str, address: Address, vector: Vector

@@ -180,7 +180,7 @@ class Directory:
             raise FrameRejected("limit", f"more than {MEMBERS_MAX} members")
         wrap = self._wraps.get(identity.tag)
         if wrap is not None:
-            identity = replace(identity, wrap_pub=wrap.wrap_pub)
+            identity = replace(identity, wrap_pub=wrap.wrap_pub, channel_pub=wrap.channel_pub)
         self._identities[identity.tag] = identity
         return identity
 
@@ -204,7 +204,9 @@ class Directory:
         record = WrapRecord.parse(raw, cluster=self.trust.cluster, node_pub=identity.node_pub)
         if known is None or record.counter > known.counter:
             self._wraps[tag] = record
-            self._identities[tag] = replace(identity, wrap_pub=record.wrap_pub)
+            self._identities[tag] = replace(
+                identity, wrap_pub=record.wrap_pub, channel_pub=record.channel_pub
+            )
 
     def lookup(self, tag: bytes) -> Identity | None:
         """Return the identity with this tag, if it is known."""

@@ -78,7 +78,7 @@ class Sealing:
         return opened
 
     def offer_channel(self, recipient: Identity) -> ChannelOffer:
-        """Begin the handshake of a channel to a node, with its newest known wrapping key."""
+        """Begin the handshake of a channel to a node, with its newest known channel key."""
         me = self._me
         recipient = self._trust.directory.lookup(recipient.tag) or recipient
         return ChannelOffer(
@@ -86,14 +86,14 @@ class Sealing:
             me.context.cluster,
             me.graph.incarnation,
             node_pub=recipient.node_pub,
-            wrap_pub=recipient.wrap_pub,
+            channel_pub=recipient.channel_pub,
             now_ms=me.clock.mono_ms(),
         )
 
     def accept_channel(self, box: OpenedControl, handshake: bytes) -> bytes:
         """Accept the channel that a box offers, and return the reply to its handshake.
 
-        The reply is empty if the sender has replaced its wrapping key since. Its next request offers again.
+        The reply is empty if the sender has replaced its channel key since. Its next request offers again.
 
         :raises FrameRejected: with reason `key` if the handshake is invalid
         """
@@ -105,7 +105,7 @@ class Sealing:
             me.graph.incarnation,
             handshake,
             initiator=Party(sender.node_pub, box.header.incarnation),
-            wrap_pub=sender.wrap_pub,
+            channel_pub=sender.channel_pub,
             suite=box.header.suite,
             now_ms=me.clock.mono_ms(),
         )

@@ -36,6 +36,7 @@ class AdmitReplica(ChangeRequest, frozen=True):
 
     node_pub: bytes
     wrap_pub: bytes
+    channel_pub: bytes
     login_pub: bytes
     node_signature: bytes
     login_signature: bytes

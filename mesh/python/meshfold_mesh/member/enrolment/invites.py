@@ -111,7 +111,7 @@ class Invites:
             mesh=mesh,
             cluster=issuer.cluster,
             authority=issuer.trust.authority_hash,
-            enrol_pub=issuer.certificate.enrol_pub,
+            join_pub=issuer.certificate.join_pub,
             secret=os.urandom(SECRET_BYTES),
             name=name,
             roles=roles,

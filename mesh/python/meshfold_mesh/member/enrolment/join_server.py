@@ -179,7 +179,7 @@ class JoinServer:
             self._reject("member", "join request with an unknown token")
             return UNKNOWN_TOKEN_RESPONSE
         token = invite.token
-        request = open_request(data, token, self._authority.issuer.enrol_private)
+        request = open_request(data, token, self._authority.issuer.enrol_key.join_private)
         if request.is_altered:
             self._reject("tag", f"token of {token.name}")
             text = "the token differs from the one that was issued: ask for a new one"
@@ -241,6 +241,7 @@ class JoinServer:
         identity = issuer.issue_identity(
             node_pub=request.node_pub,
             wrap_pub=request.wrap_pub,
+            channel_pub=request.channel_pub,
             login_pub=request.login_pub,
             name=name,
             roles=token.roles,

@@ -188,6 +188,7 @@ def local_identity(
     identity = authority.issuer.issue_identity(
         node_pub=keys.node_pub,
         wrap_pub=known.wrap_pub if known is not None else keys.wrap_pub,
+        channel_pub=known.channel_pub if known is not None else keys.channel_pub,
         login_pub=keys.login_pub,
         name=name,
         roles=roles,

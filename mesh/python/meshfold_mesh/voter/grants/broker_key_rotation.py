@@ -141,7 +141,7 @@ class BrokerKeyRotation:
         enrol_keys = self._control.enrol_keys
         # A rebuild can have lost an earlier key. The newest one takes its place.
         key_ids = (key_id if enrol_keys.has(key_id) else rotation.key_ids[-1] for key_id in rotation.key_ids)
-        secrets = (enrol_keys.issuer(key_id).enrol_private.private_bytes_raw() for key_id in key_ids)
+        secrets = (enrol_keys.issuer(key_id).enrol_key.broker_secret() for key_id in key_ids)
         generations = (self._authority.broker_keys().generations[0], *map(KeyGeneration.of, secrets))
         self._authority.use_broker_keys(BrokerKeys(generations, rotation.signing, rotation.oldest, version))
         _write_configurations(self._me.context.state_dir, self._authority.accounts.config())

@@ -42,8 +42,8 @@ from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.state.link_registry import IssuedToken, LinkRegistry
 from meshfold_mesh.voter.store.retirements import GRACE_MS
 from meshfold_security import GrantStore, Identity, Issuer
+from meshfold_security.endorsement import check_endorsement, endorse
 from meshfold_security.key_tree import path_of
-from meshfold_security.link_keys import check_endorsement, endorse, link_seed, token_secret
 from meshfold_security.tunnel import Card, LinkKey, read_application, write_application
 
 __all__ = ("LinkHandlers", "require_link_node")
@@ -79,7 +79,7 @@ def _row(site: LinkedSite) -> SiteRow:
 
 
 def _card(issuer: Issuer, link: str) -> Card:
-    key = LinkKey(link_seed(issuer, link))
+    key = LinkKey(issuer.enrol_key.link_seed(link))
     trust = issuer.trust
     return Card(key.sign_pub, trust.cluster, trust.identity_root, trust.grant_root, key.tunnel_pub)
 
@@ -150,7 +150,7 @@ class LinkHandlers:
         new_id = os.urandom(16)
         await self._registry.put_token(new_id.hex(), issued)
         issuer = self._enrol_keys.issuer(key_id)
-        secret = token_secret(issuer, new_id)
+        secret = issuer.enrol_key.token_secret(new_id)
         card = _card(issuer, table.name)
         ours = (card, endorse(issuer, card))
         return LinkToken(
@@ -208,7 +208,7 @@ class LinkHandlers:
         require_link_node(self._book, sender)
         table = self._table(request.link)
         issuer = self._enrol_keys.issuer(request.key_id)
-        application = read_application(LinkKey(link_seed(issuer, table.name)), request.message)
+        application = read_application(LinkKey(issuer.enrol_key.link_seed(table.name)), request.message)
         said = SiteIntroduction.parse(application.introduction)
         name = check_site(said.name)
         async with self._changing:
@@ -223,7 +223,7 @@ class LinkHandlers:
                 self._check_name(table, known)
                 return _row(known)
             token = self._registry.tokens().get(said.token_id.hex())
-            is_valid = application.has_token(token_secret(issuer, said.token_id))
+            is_valid = application.has_token(issuer.enrol_key.token_secret(said.token_id))
             if (
                 not is_valid
                 or token is None
@@ -405,7 +405,7 @@ class LinkHandlers:
             # The link's node gets no seed of a later key before a token or a site uses it.
             for key_id in [key_id for link, key_id in used if link == table.name] or [FIRST_ID]:
                 issuer = keys.issuer(key_id)
-                ours = link_seed(issuer, table.name), _card(issuer, table.name)
+                ours = issuer.enrol_key.link_seed(table.name), _card(issuer, table.name)
                 ids = tuple(name for name, end in unspent.items() if end == (table.name, key_id))
                 links.append(PlannedLink(table, key_id, *ours, (table.name, key_id) in inviting, ids))
         return LinkPlan(version, len(nodes) > 1, links, sites)

@@ -83,9 +83,9 @@ class SiteHandlers:
         recipient = self._recipient(sender, address, query.recipient.decode(errors="replace"))
         try:
             if is_mirror(address.text):
-                enrol_keys = self._control.enrol_keys.all()
+                voucher_keys = self._control.enrol_keys.voucher_keys()
                 voucher = self.checked(query.voucher, address).forward(
-                    enrol_keys, address, self._registry.voters_pub(recipient)
+                    voucher_keys, address, self._registry.voters_pub(recipient)
                 )
             else:
                 voucher = self._write(address, query, recipient)
@@ -175,7 +175,7 @@ class SiteHandlers:
             )
         try:
             voucher = self.checked(query.voucher, mirror)
-            keys = voucher.open(self._control.enrol_keys.all(), mirror)
+            keys = voucher.open(self._control.enrol_keys.voucher_keys(), mirror)
         except FrameRejected as error:
             return VoucherKeys(refused=error.reason)
         revoked = self._registry.revoked(mirror.variant).get(
@@ -301,18 +301,18 @@ class SiteHandlers:
         site = self._registry.site(query.site)
         if site is None:
             raise FrameRejected("cluster", "the voter list is from another mesh")
-        voters, enrol_pub = SiteVoters.check(query.statement, site.card)
+        voters, voucher_pub = SiteVoters.check(query.statement, site.card)
         async with self._changing:
             known = self._registry.voters(site.card.fingerprint)
             if not known or known[-1].number < voters.number:
                 self._voter_changes.charge(f"@{site.name}")
                 issuers = tuple(voter.certificate.identity_pub for voter in voters.voters)
                 since_ns = (self._clock.now_ms() + BROKER_AHEAD_MS) * 10**6
-                must_rotate = enrol_pub != self._registry.voters_pub(site) or any(
+                must_rotate = voucher_pub != self._registry.voters_pub(site) or any(
                     earlier.must_rotate for earlier in known[-1:]
                 )
                 known.append(
-                    RemoteVoters(voters.number, voters.issued_ms, issuers, enrol_pub, since_ns, must_rotate)
+                    RemoteVoters(voters.number, voters.issued_ms, issuers, voucher_pub, since_ns, must_rotate)
                 )
                 del known[:-VOTER_LISTS_MAX]
                 await self._registry.put_voters(site.card.fingerprint, known)

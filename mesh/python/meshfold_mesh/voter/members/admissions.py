@@ -126,6 +126,8 @@ class Admissions:
         """
         members = self._control.members
         if members.by_name(identity.name) is None and not self._trust.is_retired(identity):
+            # Another key with its tag can have joined since it was admitted.
+            members.check_free(identity.name, identity.node_pub)
             await self._grants.record_renewable(dict.fromkeys(grants, FOR_EVER))
             await members.record(self._trust.directory.admit(identity.raw))
         if members.by_tag(identity.tag) is None or members.is_retired(identity.node_pub):

@@ -9,7 +9,6 @@ invite-use/ID/N    the Nth request that used it, and its response
 
 from __future__ import annotations
 
-import hashlib
 from typing import Final
 
 import msgspec
@@ -37,8 +36,7 @@ class InviteLog:
         self._enrol_keys = enrol_keys
 
     def _key(self, key_id: int) -> bytes:
-        enrol_key = self._enrol_keys.issuer(key_id).enrol_private.private_bytes_raw()
-        return hashlib.sha256(b"MF1 invites\0" + enrol_key).digest()
+        return self._enrol_keys.issuer(key_id).enrol_key.invites_key()
 
     def knows(self, token_id: bytes, *, withdrawn: bool = False) -> bool:
         """Whether the log has a token; with `withdrawn`, whether it has it as withdrawn."""

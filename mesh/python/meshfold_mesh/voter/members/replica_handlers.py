@@ -98,6 +98,7 @@ class ReplicaHandlers:
         known = members.by_tag(tag)
         if members.is_retired(keys.node_pub) or (known is not None and known.name != name):
             raise ConfigError(f"the keys of {name} are retired, or belong to another member", item=name)
+        members.check_free(name, keys.node_pub)
         if known is not None:
             return self._trust.directory.admit(known.raw)
         self._me.budgets.shared(REPLICAS).require(member.name, len(members.replicas_of(member)) + 1)
@@ -105,6 +106,7 @@ class ReplicaHandlers:
         identity = self._control.authority.issuer.issue_identity(
             node_pub=keys.node_pub,
             wrap_pub=keys.wrap_pub,
+            channel_pub=keys.channel_pub,
             login_pub=keys.login_pub,
             name=name,
             roles=("node",),

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import KeyMissing
 from meshfold_security import Issuer, KeyStore
+from meshfold_security.derived_keys import EnrolKey
 
 __all__ = ("CURRENT_KEY", "FIRST_ID", "EnrolKeys")
 
@@ -58,10 +59,10 @@ class EnrolKeys:
             raise KeyMissing(f"this voter does not have the enrol key {key_id}", key_class="enrol")
         return self._issuer.with_enrol_key(key)
 
-    def all(self) -> list[X25519PrivateKey]:
-        """Return all keys.
+    def voucher_keys(self) -> list[X25519PrivateKey]:
+        """Return the voucher key of each enrol key.
 
         A remote site encrypts vouchers for the key that was current when it was linked.
         """
-        later = map(X25519PrivateKey.from_private_bytes, self._store.enrol_keys().values())
-        return [self._issuer.enrol_private, *later]
+        later = map(EnrolKey, self._store.enrol_keys().values())
+        return [key.voucher_private for key in (self._issuer.enrol_key, *later)]

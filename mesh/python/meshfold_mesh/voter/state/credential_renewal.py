@@ -252,6 +252,7 @@ def _renew_identity(authority: AuthorityFolder, identity: Identity, now_ms: int)
     return authority.issuer.issue_identity(
         node_pub=identity.node_pub,
         wrap_pub=Identity.parse(identity.raw).wrap_pub,
+        channel_pub=Identity.parse(identity.raw).channel_pub,
         login_pub=identity.login_pub,
         name=identity.name,
         roles=identity.roles,

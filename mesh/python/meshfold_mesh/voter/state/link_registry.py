@@ -59,7 +59,7 @@ class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
     issued_ms: int
     #: the identity keys of the voters' issuers
     issuers: tuple[bytes, ...]
-    enrol_pub: bytes
+    voucher_pub: bytes
     #: the time in ns after which no voucher of an excluded issuer may be used
     since_ns: int
     #: whether a removed voter may still know the keys of the routes that the mesh receives
@@ -124,7 +124,7 @@ class LinkRegistry:
     def voters_pub(self, site: LinkedSite) -> bytes:
         """Return the newest key for which vouchers to a site are encrypted."""
         lists = self.voters(site.card.fingerprint)
-        return lists[-1].enrol_pub if lists else site.voters_pub
+        return lists[-1].voucher_pub if lists else site.voters_pub
 
     def removed_ns(self, fingerprint: str, issuer: IssuerCertificate) -> int | None:
         """Return since when an issuer of another mesh is rejected, or None if it is not."""

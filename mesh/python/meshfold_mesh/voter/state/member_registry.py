@@ -1,6 +1,7 @@
 """The members in the control log: one record for each, and at most one member for each name.
 
 A name belongs to the key that joined under it. Another key can take it only after that member was retired.
+A tag belongs to its key for ever, because stored events and records name their writer by it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.replicas import member_of
-from meshfold_security import Identity
+from meshfold_security import Identity, tag_of
 
 __all__ = (
     "EXPECTED",
@@ -127,7 +128,7 @@ class MemberRegistry:
 
         Call it after `PolicyStore.lead`.
 
-        :raises ConfigError: if another member has its name
+        :raises ConfigError: if another member has its name or its tag
         :raises NotLeader, NoQuorum: if it could not be logged
         """
         key = f"{PREFIX}{identity.tag.hex()}"
@@ -144,11 +145,27 @@ class MemberRegistry:
         for prefix in (LIVES, RESTORED, SEEN, LEVELS, GATEWAYS, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
-    def check_free(self, name: str, node_pub: bytes) -> None:
-        """Check that the key may have the name.
+    def _has_collision(self, node_pub: bytes) -> bool:
+        """Whether the tag of a key is that of another. Two such keys take only about 2^32 tries to find."""
+        tag = tag_of(node_pub)
+        if (holder := self._known_voters.by_tag.get(tag) or self.by_tag(tag)) is not None:
+            return holder.node_pub != node_pub
+        # Only the tag remains of a removed member. Its own key is retired.
+        suffix = f"/{tag.hex()}"
+        is_used = any(key.endswith(suffix) for key in self._log.state.snapshot(_REMOVED))
+        return is_used and not self.is_retired(node_pub)
 
-        :raises ConfigError: if another member has it
+    def check_free(self, name: str, node_pub: bytes) -> None:
+        """Check that the key may have the name, and that its tag is unique.
+
+        :raises ConfigError: if another member has the name, or if another key has or had the tag
         """
+        if self._has_collision(node_pub):
+            raise ConfigError(
+                f"the id {tag_of(node_pub).hex()} of {name} belongs to another key",
+                fix="join with a new state directory, which gets new keys",
+                item=name,
+            )
         holder = self.by_name(name)
         if holder is not None and holder.node_pub != node_pub:
             raise ConfigError(
