@@ -218,8 +218,9 @@ async def test_a_member_cannot_forge_replay_or_read_a_file(mesh: SimulatedMesh, 
     is_in_force = victim.admin.revisions.is_in_force
     assert is_in_force(newer)
     assert not is_in_force(older)
-    for change in ({"revision": 9}, {"variables": {}}, {"nodes": ["*"]}, {"files": older.files}):
-        assert not is_in_force(structs.replace(newer, **change))
+    changes: dict[str, object] = {"revision": 9, "variables": {}, "nodes": ["*"], "files": older.files}
+    for field, value in changes.items():
+        assert not is_in_force(structs.replace(newer, **{field: value}))
     assert not stranger.admin.revisions.is_in_force(newer)
 
     assert (await stranger.admin.query(GATEWAY_SYNC, GatewayState())).files is None

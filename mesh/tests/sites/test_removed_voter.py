@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import itertools
 import re
 import shutil
@@ -71,11 +70,9 @@ class Thief:
     def opens_invite(self, control: Control, token: JoinToken) -> bool:
         """It is given the present control log, which an administrator can read."""
         sealed = control.log.state.values[INVITES + token.id.hex()].value[16:]
-        for key in self._keys:
+        for issuer in self._issuers:
             with contextlib.suppress(ConfigError):
-                return token.secret in unseal_secret(
-                    sealed, key=hashlib.sha256(b"MF1 invites\0" + key).digest()
-                )
+                return token.secret in unseal_secret(sealed, key=issuer.enrol_key.invites_key())
         return self.has(token.secret)
 
 
