@@ -40,7 +40,6 @@ from meshfold_core.errors import (
 from meshfold_core.logs import get_logger
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.revisions import Revisions
 from meshfold_mesh.protocol.gateways import (
     GATEWAY_SYNC,
     REASON_CHARS_MAX,
@@ -198,11 +197,11 @@ class AssignedGateway(GatewayLifecycle):
         while self._fallback is None and not stop.is_set():
             await self._accept(node.graph.problems)
             revisions.running = self._running
-            self._report(node.name, revisions, node.graph.problems)
+            self._report(node)
             if self._state() != self._reported:
                 revisions.changed.set()
             received.clear()
-            if (due := self._due(revisions)) is not None:
+            if (due := self._due(node)) is not None:
                 await self._try(node, installation, due)
             else:
                 is_settled = self._newest is self._on_disk and not (self._newest and self._newest.error)
@@ -221,18 +220,18 @@ class AssignedGateway(GatewayLifecycle):
                 self._on_disk = running
         self._running = self.revision
 
-    def _due(self, revisions: Revisions) -> _Revision | None:
+    def _due(self, node: Node) -> _Revision | None:
         """Return the revision to try now."""
         now_s = asyncio.get_running_loop().time()
         if (files := self._incoming) and not (self._newest and self._newest.files.digest == files.digest):
             self._newest = _Revision(files, now_s)
             self.refusal = None
         self._incoming = None
-        capabilities = revisions.capabilities
+        capabilities = node.admin.revisions.capabilities
         for revision in (self._newest, self._accepted):
             if revision is None or revision.plan is self.plan:
                 return None
-            if self._awaits_policy(revision, revisions):
+            if self._awaits_policy(revision, node):
                 continue
             is_denied = isinstance(revision.error, GrantDenied)
             if now_s >= revision.retry_s or (is_denied and revision.capabilities != capabilities):
@@ -240,9 +239,9 @@ class AssignedGateway(GatewayLifecycle):
                 return revision
         return None
 
-    def _awaits_policy(self, revision: _Revision, revisions: Revisions) -> bool:
+    def _awaits_policy(self, revision: _Revision, node: Node) -> bool:
         """The accepted revision needs no policy, because it runs until a newer one has started."""
-        return revision is not self._accepted and not revisions.is_in_force(revision.files)
+        return revision is not self._accepted and not node.admin.revisions.is_in_force(revision.files)
 
     async def _try(self, node: Node, installation: Installation, revision: _Revision) -> None:
         before = self._last_plan
@@ -259,12 +258,13 @@ class AssignedGateway(GatewayLifecycle):
         except MeshfoldError as error:
             self._fail(revision, error)
 
-    def _report(self, name: str, revisions: Revisions, problems: Problems) -> None:
+    def _report(self, node: Node) -> None:
+        problems = node.graph.problems
         newest = self._newest
         now_s = asyncio.get_running_loop().time()
         self.refusal = newest.error if newest else None
         is_overdue = newest and not newest.error and now_s >= newest.received_s + GRANTS_S
-        if newest and is_overdue and self._awaits_policy(newest, revisions):
+        if newest and is_overdue and self._awaits_policy(newest, node):
             self.refusal = FrameRejected("policy", "the policy does not assign these files to this node")
         is_recent = newest and now_s < newest.failed_s + GRANTS_S
         if is_recent and isinstance(self.refusal, GrantDenied):
@@ -274,7 +274,7 @@ class AssignedGateway(GatewayLifecycle):
             text = f"revision {newest.number} of the gateway file is rejected, and {runs}: {self.refusal}"
             problems.report("gateway file", text)
         elif self._is_assigned is False:
-            text = f"no role assigns a gateway file to {name}, and {runs}"
+            text = f"no role assigns a gateway file to {node.name}, and {runs}"
             fix = "add `gateway` to one of its roles in the rules"
             problems.report("gateway file", text, fix=fix, severity="warning")
         else:
