@@ -402,7 +402,7 @@ async def test_a_site_cannot_use_up_the_records_of_others(simulated_mesh: Simula
         assert not (await ask(centre.node("link-1"), SITE_STATEMENT, query)).refused
 
     await flood(8000)
-    with pytest.raises(TooLarge, match="other has reported the results of too many rewinds"):
+    with pytest.raises(TooLarge, match="@other has exceeded its budget of .* bytes of records of rewinds"):
         await flood(20_000)
     await ship.rewind()
     await wait_for_values(centre, office, ship.copy, AFTER)

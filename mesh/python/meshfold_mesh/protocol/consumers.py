@@ -171,7 +171,8 @@ class TaskProgress(Record, frozen=True):
     caught_up: bool = False
     #: the last command in its checkpoint
     command: CommandResult = CommandResult()
-    #: in a report to the voters: the tags of the routes that it publishes on
+    #: in a report to the voters: the tags of the routes that it publishes on. The voters ignore those for
+    #: which they have not authorised its node; see `StoreCatalog.outputs`
     outputs: Annotated[
         list[Annotated[bytes, msgspec.Meta(max_length=8)]], msgspec.Meta(max_length=OUTPUTS_MAX)
     ] = []

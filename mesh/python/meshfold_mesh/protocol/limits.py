@@ -36,6 +36,7 @@ __all__ = (
     "REQUEST_BYTES",
     "REQUEST_WORK",
     "RESENT_PAGES",
+    "REWIND_RECORD_BYTES",
     "ROLE_LIMITS",
     "ROUTES",
     "SHREDDABLE_ROUTES",
@@ -117,6 +118,17 @@ ROUTES: Final = _of_role(
 )
 CONSUMERS: Final = _of_role(
     Limit("consumers", "durable consumers", 16_384, total=32_768, fix=_REMOVE_UNUSED, error=TooLarge)
+)
+#: A reader may get all supersessions in one response, so the rules cannot raise this. The linked sites have
+#: as much again.
+REWIND_RECORD_BYTES: Final = Limit(
+    "rewind_record_bytes",
+    "bytes of records of rewinds",
+    192 * 1024,
+    total=384 * 1024,
+    fix="shorten the retention of its routes with recomputed results, or remove them with"
+    " `meshfold route purge`",
+    error=TooLarge,
 )
 #: JetStream consumers. The stream allows more: those of the voters, and those that a voter has not seen yet.
 READERS: Final = _of_role(

@@ -33,6 +33,7 @@ from meshfold_mesh.member.consumer_names import (
 )
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
@@ -82,7 +83,7 @@ from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.store_catalog import PREFIX, TASK_RECORD, StoreCatalog, TaskRecord, task_key
 from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
-from meshfold_security import GrantStore, Identity
+from meshfold_security import Identity
 
 __all__ = ("ConsumerRecords",)
 
@@ -122,7 +123,7 @@ class ConsumerRecords:
         self,
         *,
         fingerprint: str,
-        book: GrantStore,
+        trust: MeshTrust,
         audit: AuditLog,
         handlers: Handlers,
         log: RaftLog,
@@ -136,7 +137,8 @@ class ConsumerRecords:
         request_work: RequestWork,
     ) -> None:
         self._fingerprint = fingerprint
-        self._book = book
+        self._trust = trust
+        self._book = trust.book
         self._audit = audit
         self._log = log
         self._rules = rules
@@ -270,9 +272,8 @@ class ConsumerRecords:
             for state_id in known.state_ids
         }
         states[record.producer + record.state_ids[-1]] = Supersession(recomputed_ns=since_ns)
-        for tag in record.progress.outputs:
-            address = self._catalog.by_tag.get(tag)
-            if address and address.site is None and await self._supersessions.add(address.text, states):
+        for address in self._catalog.outputs(record):
+            if await self._supersessions.add(address.text, record.node, states):
                 await self._store_statement(address.text)
 
     async def readers_of(self, address: Address) -> list[TaskRecord]:
@@ -291,11 +292,20 @@ class ConsumerRecords:
     async def _topology(self, sender: Identity) -> ConsumerTopology:
         values = await self._values("")
         await self._request_work.throttle(sender, SCAN_WORK * len(values))
-        return ConsumerTopology(map(TASK_RECORD.decode, values.values()), self._catalog.by_tag)
+        return ConsumerTopology(map(TASK_RECORD.decode, values.values()), self._catalog.outputs)
 
     def _commands_of(self, topology: ConsumerTopology, consumer: ConsumerKey) -> list[ConsumerCommand]:
         keys = (task_key(*consumer, task.task) for task in topology.tasks[consumer])
         return list(filter(None, map(self._command, keys)))
+
+    def _current_outputs(self, task: TaskRecord) -> list[Address]:
+        """Return the outputs of a task, or none if its node is retired."""
+        outputs = self._catalog.outputs(task)
+        writer = self._catalog.writer(outputs[0].text, bytes.fromhex(task.node_id)) if outputs else None
+        return [] if writer is None or self._trust.is_retired(Identity.parse(writer.identity)) else outputs
+
+    def _is_recomputing(self, task: TaskRecord) -> bool:
+        return task.may_supersede and task.progress.is_recomputing and bool(self._current_outputs(task))
 
     async def _awaits_upstream(self, sender: Identity, record: TaskRecord, command: ConsumerCommand) -> bool:
         """Return whether a pipeline that writes an input of a task has yet to store recomputed results.
@@ -310,7 +320,7 @@ class ConsumerRecords:
             for consumer, tasks in topology.tasks.items()
             if consumer != (record.name, "" if record.token else record.node)
             and (
-                any(task.may_supersede and task.progress.is_recomputing for task in tasks)
+                any(map(self._is_recomputing, tasks))
                 or (
                     command.follows_upstream
                     and any(not other.is_forward for other in self._commands_of(topology, consumer))
@@ -548,7 +558,9 @@ class ConsumerRecords:
             downstream = Downstream()
             corrections: dict[str, ConsumerCommand] = {}
             if is_backward and any(record.kind == "pipeline" for record in readers.values()):
-                await self._supersessions.require_room()
+                await self._supersessions.require_room(
+                    [(task.node, route) for task in readers.values() for route in self._current_outputs(task)]
+                )
                 downstream, corrections = await self._plan_downstream(sender, query)
             # Nothing is awaited, so all partitions get the same end of the inputs.
             commands = {key: self._resolved(query, key, record) for key, record in readers.items()}

@@ -5,7 +5,7 @@ This module uses no network and no clock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import TypeAlias
 
@@ -23,11 +23,13 @@ ConsumerKey: TypeAlias = tuple[str, str]
 class ConsumerTopology:
     """The consumers of a mesh, as their tasks have last reported them.
 
-    :param routes: the addresses of the durable routes by their tags
+    :param outputs_of: see `StoreCatalog.outputs`
     """
 
-    def __init__(self, records: Iterable[TaskRecord], routes: Mapping[bytes, Address]) -> None:
-        self._routes = routes
+    def __init__(
+        self, records: Iterable[TaskRecord], outputs_of: Callable[[TaskRecord], list[Address]]
+    ) -> None:
+        self._outputs_of = outputs_of
         self.tasks: dict[ConsumerKey, list[TaskRecord]] = {}
         for record in records:
             if not record.is_removed:
@@ -35,8 +37,7 @@ class ConsumerTopology:
 
     def outputs(self, consumer: ConsumerKey) -> set[Address]:
         """Return the durable routes that a consumer writes."""
-        tags = {tag for task in self.tasks.get(consumer, ()) for tag in task.progress.outputs}
-        return {self._routes[tag] for tag in tags if tag in self._routes}
+        return {address for task in self.tasks.get(consumer, ()) for address in self._outputs_of(task)}
 
     def _readers(self, consumer: ConsumerKey) -> dict[ConsumerKey, set[str]]:
         """Return the other consumers that read its outputs, each with the inputs that have them."""

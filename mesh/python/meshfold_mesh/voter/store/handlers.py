@@ -167,7 +167,7 @@ class StoreHandlers:
         self._stored = StoredRoutes(
             self._catalog, self._usage, self._counted_seq, self._request_work, writers
         )
-        self._supersessions = SupersessionRecords(log, self._stored.expired_ns)
+        self._supersessions = SupersessionRecords(log, self._quotas, self._stored.expired_ns)
         self._stream = StoreStream(me, connection)
         self.backlog_times = BacklogTimes(self._catalog, self._stream, self._stored)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
@@ -228,7 +228,7 @@ class StoreHandlers:
         )
         self._tasks = ConsumerRecords(
             fingerprint=me.mesh_fingerprint,
-            book=trust.book,
+            trust=trust,
             audit=diagnostics.audit,
             handlers=handlers,
             log=log,
@@ -251,7 +251,7 @@ class StoreHandlers:
 
         :param hlc: its timestamp
         :raises WiringError: if the mirror is not declared
-        :raises TooLarge: see `SupersessionRecords.add_of_site`
+        :raises TooLarge: see `SupersessionRecords.add`
         """
         async with self._monitor.checked(mirror.text) as ledger:
             if mirror.text not in ledger.routes:
@@ -259,7 +259,7 @@ class StoreHandlers:
             now_ns = self._me.clock.now_ms() * 10**6
             if record_offline_writers(ledger.usage(mirror.text), statement.writers, hlc, now_ns):
                 await ledger.save_usage(mirror.text)
-            has_changed = await self._supersessions.add_of_site(mirror, statement.supersessions)
+            has_changed = await self._supersessions.add(mirror.text, "", statement.supersessions)
         for task in await self._tasks.readers_of(mirror) if has_changed else ():
             self._notify(bytes.fromhex(task.node_id), CONSUMER_SYNC, SyncTask(task.name, task.task))
 

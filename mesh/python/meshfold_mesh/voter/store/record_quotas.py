@@ -1,6 +1,6 @@
 """Limits the voters' memory that each member can fill with records.
 
-The records are those of its routes, writers, readers and tasks. Each is charged to an *account*: a member
+The records are those of its routes, writers, tasks and rewinds. Each is charged to an *account*: a member
 together with its replicas, or `@SITE` for the routes of another site. An account may use half of the bytes,
 routes and readers that the other accounts leave free. A member without a role gets fewer bytes. The
 declarations of live routes have a budget of their own, so that they cannot displace durable routes.
@@ -23,10 +23,11 @@ from meshfold_mesh.protocol.limits import (
     LIVE_RECORD_BYTES,
     NO_ROLE_RECORD_BYTES,
     RECORD_BYTES,
+    REWIND_RECORD_BYTES,
     ROUTES,
 )
 from meshfold_mesh.protocol.replicas import member_of
-from meshfold_mesh.protocol.site_names import account_of
+from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.store_catalog import (
     GROUPS_RECORD,
@@ -53,7 +54,7 @@ WRITER_BYTES: Final = 4096
 
 class _Charge(NamedTuple):
     account: str
-    #: `bytes`, `live`, `routes` or `readers`
+    #: a key of `RecordQuotas._budgets`
     resource: str
     amount: int
 
@@ -81,6 +82,9 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
     if kind == "groups":
         node = GROUPS_RECORD.decode(value).node
         return [_Charge(account_for(name.rpartition("/")[0], node), "bytes", len(key) + len(value))]
+    if kind == "superseded":
+        address, _, account = name.rpartition("/")
+        return [_Charge(account, "site rewinds" if is_mirror(address) else "rewinds", len(key) + len(value))]
     if kind == "consumer":
         task = TASK_RECORD.decode(value)
         member = member_of(task.node)
@@ -101,6 +105,8 @@ class RecordQuotas:
             "live": budgets.create(LIVE_RECORD_BYTES),
             "routes": budgets.create(ROUTES),
             "readers": budgets.create(CONSUMERS),
+            "rewinds": budgets.create(REWIND_RECORD_BYTES),
+            "site rewinds": budgets.create(REWIND_RECORD_BYTES),
         }
         self._without_role = budgets.create(NO_ROLE_RECORD_BYTES)
         log.state.observe(PREFIX, lambda key, value, times: self._add(_charges(key, value), times))
@@ -134,6 +140,10 @@ class RecordQuotas:
             yield
         finally:
             self._add(charges, -1)
+
+    def require_rewind(self, account: str, size_bytes: int) -> None:
+        """Raise `TooLarge` unless a member has room for further supersessions of this size."""
+        self._check(_Charge(account, "rewinds", size_bytes))
 
     def _check(self, charge: _Charge) -> None:
         account, resource, amount = charge

@@ -7,7 +7,7 @@
 | `usage/ADDRESS` | what the route has in the stream |
 | `writer/ADDRESS/TAG` | a node that declared it |
 | `groups/ADDRESS/TAG` | the producer groups that such a node has joined |
-| `superseded/ADDRESS` | see `SupersessionRecords` |
+| `superseded/ADDRESS/ACCOUNT` | see `SupersessionRecords` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `signer/KEY` | a voter that has signed attestations |
 | `voter/TAG` | a voter that has stored entries of its own |
@@ -351,6 +351,19 @@ class StoreCatalog:
         """The writers of a route, by hex tag."""
         return self._all(f"writer/{address}/", WRITER_RECORD)
 
+    def outputs(self, task: TaskRecord) -> list[Address]:
+        """The durable outputs of a task: the routes that it names, if its node is an authorised writer.
+
+        This is not decided when the task reports, because that may precede the declaration of its outputs.
+        """
+        named = filter(None, map(self.by_tag.get, dict.fromkeys(task.progress.outputs)))
+        return [
+            address
+            for address in named
+            if address.site is None
+            and f"{PREFIX}writer/{address.text}/{task.node_id}" in self._log.state.values
+        ]
+
     def tombstone(self, address: str, tag: bytes) -> Tombstone | None:
         """What the last purge of a route has removed of a writer."""
         return self._get(f"purged/{address}/{tag.hex()}", _TOMBSTONE)
@@ -487,11 +500,12 @@ class StoreCatalog:
             if task
             else []
         )
+        rewinds = self._log.state.snapshot(f"{PREFIX}superseded/{address}/")
         for key in (
             *writers,
             *groups,
             *of_task,
-            f"superseded/{address}",
+            *(key.removeprefix(PREFIX) for key in rewinds),
             f"usage/{address}",
             f"route/{address}",
         ):
