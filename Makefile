@@ -156,6 +156,7 @@ fix: bootstrap
 	$(BIN)/python -m tools.parity
 	$(BIN)/python -m tools.hostile_rows
 	$(BIN)/python -m tools.commands
+	$(BIN)/python -m tools.call_table
 	$(BIN)/python -m tools.template_page
 	$(BIN)/python -m tools.api_pages
 	cargo fmt --all

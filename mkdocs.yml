@@ -114,6 +114,7 @@ nav:
       - reference/schemas.md
       - reference/registry.md
       - reference/wire.md
+      - reference/calls.md
       - reference/batch-format.md
       - Python API:
           - reference/api/index.md

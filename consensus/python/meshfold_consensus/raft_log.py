@@ -121,6 +121,8 @@ class RaftLog:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="meshfold-raft")
         #: the state that results from the committed commands
         self.state = KeyValueStore()
+        #: Entered for each command until it is applied. It raises an error to reject the command.
+        self.admit: Callable[[Command], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
         #: the term of the last entry that was applied
         self._applied_term = 0
         #: number of rejected messages by reason
@@ -544,7 +546,7 @@ class RaftLog:
             self._check()
             if (index := self.state.done(command)) is not None:
                 return index
-            with self.state.room_for(command):
+            with self.admit(command), self.state.room_for(command):
                 return await self._commit(command)
 
     async def _commit(self, command: Command) -> int | None:

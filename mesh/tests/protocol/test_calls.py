@@ -2,32 +2,18 @@
 
 from __future__ import annotations
 
-import importlib
-import pkgutil
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 from msgspec import inspect, structs
 
 from mesh.tests.support.node_parts import parts_of
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold_mesh import protocol
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING, Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
-
-
-def declared() -> list[Call[Any, Any]]:
-    """The calls of all modules of the protocol, also those in a table."""
-    calls: dict[int, Call[Any, Any]] = {}
-    for module in pkgutil.walk_packages(protocol.__path__, f"{protocol.__name__}."):
-        for value in vars(importlib.import_module(module.name)).values():
-            entries = value.values() if isinstance(value, dict) else [value]
-            calls |= {id(entry): entry for entry in entries if isinstance(entry, Call)}
-    return list(calls.values())
-
+from tools.call_table import declared
 
 CALLS = declared()
 #: Only the end of a link answers these.
@@ -86,6 +72,7 @@ def test_a_call_with_the_wrong_rule_for_unknown_fields_cannot_be_declared() -> N
                 request,
                 answer,
                 answered_by="node",
+                access=GRANT_LIST.access,
                 timeout_s=1,
                 repeatable=True,
                 changes_mesh=changes_mesh,
@@ -121,6 +108,7 @@ async def test_a_node_of_a_later_version_is_understood_unless_it_changes_the_mes
             NewerRequest,
             Empty,
             answered_by="leader",
+            access=GRANT_LIST.access,
             timeout_s=30,
             repeatable=True,
             changes_mesh=False,

@@ -16,7 +16,7 @@ import meshfold as mf
 from mesh.tests.consumers.test_chain_rewinds import START, app
 from mesh.tests.log.test_retirements import store_report
 from mesh.tests.support.node_parts import parts_of
-from meshfold.core.errors import GrantDenied, TooLarge, WiringError
+from meshfold.core.errors import GrantDenied, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, STATEMENT_SEQ, EntryHeader
@@ -364,7 +364,7 @@ async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: S
     foreign = await signed(other.mesh.node("hub"), MINUTES, statement)
     voucher = await vouched(other, foreign)
     assert await refusal(voucher, foreign) == "cluster"
-    with pytest.raises(WiringError, match="not a route of another site"):
+    with pytest.raises(GrantDenied, match="may not OWN"):
         await refusal(voucher, foreign, HOURS)
     assert await refusal(voucher, foreign, other.copy) == ""
 

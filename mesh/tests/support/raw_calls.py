@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from meshfold_mesh.protocol.access import Access
 from meshfold_mesh.protocol.call import Call
 
 
@@ -13,6 +14,7 @@ def raw_call(name: str, *, about_routes: bool = False) -> Call[dict[str, Any], d
         dict,
         dict,
         answered_by="node",
+        access=Access(scope="That of the handler of the test"),
         timeout_s=30.0,
         repeatable=True,
         changes_mesh=False,

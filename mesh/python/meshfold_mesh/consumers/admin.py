@@ -17,8 +17,9 @@ from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.runner import TaskRunner
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
-from meshfold_mesh.member.authorization import administers, holds_action, require_action
-from meshfold_mesh.member.consumer_names import may_list_consumer, may_run, require_consumer_control
+from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.consumer_names import may_list_consumer, require_consumer_control
+from meshfold_mesh.protocol.access import StoredObject
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_ACCEPT,
     CONSUMER_LETTERS,
@@ -60,15 +61,14 @@ class ConsumerAdmin:
     ) -> None:
         self._node = host.me.name
         self._book = host.trust.book
-        self._voters = host.trust.known_voters
         self._audit = host.diagnostics.audit
         self._waiting = host.waiting
         self._find = find
         self._clock = host.me.clock
-        responder.serve(CONSUMER_ACCEPT, self._accept)
+        responder.serve(CONSUMER_ACCEPT, self._accept, lookup=self._lookup)
         responder.serve(CONSUMER_SHOW, self._show)
-        responder.serve(CONSUMER_SYNC, self._sync)
-        responder.serve(CONSUMER_LETTERS, self._change_letters)
+        responder.serve(CONSUMER_SYNC, self._sync, lookup=self._lookup)
+        responder.serve(CONSUMER_LETTERS, self._change_letters, lookup=self._lookup)
 
     def _runner(self, name: str, task: str) -> TaskRunner | None:
         consumer = self._find(name)
@@ -94,19 +94,12 @@ class ConsumerAdmin:
             )
         return runners
 
-    def _require_control(self, sender: Identity, runner: TaskRunner, action: str) -> None:
-        task = runner.definition
-        routes = [route.address for route in task.inputs]
-        failover = not runner.checkpoints.is_local
-        require_consumer_control(self._book, sender, task.name.consumer, routes, action, failover=failover)
+    async def _lookup(self, asked: AcceptGaps | SyncTask | ChangeDeadLetters) -> StoredObject:
+        (runner,) = await self._wait_for([(asked.name, asked.task)])
+        inputs = [route.address for route in runner.definition.inputs]
+        return StoredObject(inputs, has_failover=not runner.checkpoints.is_local)
 
     async def _show(self, sender: Identity, asked: ShowTasks) -> RunningTasks:
-        book = self._book
-        # Check before the lookup, so that a denial does not reveal which names exist.
-        if not holds_action(book, sender, Action.KEY_ADMIN) and not (
-            asked.tasks and all(may_run(book, sender, name) for name, _ in asked.tasks)
-        ):
-            require_action(book, sender, Action.META_READ, "see consumers")
         runners = await self._wait_for(asked.tasks)
         tasks = [self._shown(sender, runner, asked, is_first=runner is runners[0]) for runner in runners]
         # A list of many tasks has no details.
@@ -135,7 +128,15 @@ class ConsumerAdmin:
         if is_first and (asked.letters or asked.event):
             # The workers of a queue see its jobs anyway.
             if task.kind != "queue" or asked.event:
-                self._require_control(sender, runner, "see the dead letters of")
+                inputs = [route.address for route in task.inputs]
+                require_consumer_control(
+                    self._book,
+                    sender,
+                    task.name.consumer,
+                    inputs,
+                    "see the dead letters of",
+                    failover=not runner.checkpoints.is_local,
+                )
             letters = runner.dead.find([asked.event] if asked.event else None)
             if runner.totals.hidden_letters(runner.dead.shared_events) == runner.dead.shared_events:
                 letters = [letter for letter in letters if not letter.is_shared]
@@ -181,9 +182,6 @@ class ConsumerAdmin:
 
     async def _sync(self, sender: Identity, asked: SyncTask) -> CommandResult:
         (runner,) = await self._wait_for([(asked.name, asked.task)])
-        # A voter announces the supersessions of another site.
-        if sender.tag not in self._voters.by_tag:
-            self._require_control(sender, runner, "move")
         consumer = self._find(asked.name)
         assert consumer is not None
         registration = consumer.registration(asked.task)
@@ -202,7 +200,6 @@ class ConsumerAdmin:
 
     async def _accept(self, sender: Identity, asked: AcceptGaps) -> AcceptedGaps:
         (runner,) = await self._wait_for([(asked.name, asked.task)])
-        self._require_control(sender, runner, "accept the gaps of")
         route = Address.parse(asked.route) if asked.route else None
         async with runner.changing():
             had_gaps = runner.accept_gaps(route, self._clock.now_ms() * 10**6)
@@ -212,7 +209,6 @@ class ConsumerAdmin:
 
     async def _change_letters(self, sender: Identity, asked: ChangeDeadLetters) -> ChangedDeadLetters:
         (runner,) = await self._wait_for([(asked.name, asked.task)])
-        self._require_control(sender, runner, f"{asked.action} the dead letters of")
         async with runner.changing():
             commands = runner.commands
             if commands.request != asked.request:

@@ -22,7 +22,6 @@ __all__ = (
     "grants_about",
     "holds_action",
     "missing_grant",
-    "patterns_of",
     "require_action",
     "require_admin",
 )
@@ -39,11 +38,6 @@ def grants_about(grants: Iterable[Grant], addresses: Collection[Address]) -> lis
             matches(capability.pattern, address) for capability in grant.capabilities for address in addresses
         )
     ]
-
-
-def patterns_of(grant: Grant) -> tuple[str, ...]:
-    """Every pattern that a grant names. Whoever administers all of them may change the grant."""
-    return tuple(capability.pattern for capability in grant.capabilities) or EVERYTHING
 
 
 def administers(book: GrantStore, member: Identity, patterns: Iterable[str] = EVERYTHING) -> bool:

@@ -9,7 +9,6 @@ from typing import Any, cast
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.lazy_log import LazyLog
-from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.signed_files import sign_files, verify_files
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -54,13 +53,10 @@ class Revisions:
         responder.serve(GATEWAY_CHECK, self._answer_check)
 
     async def _answer_changed(self, sender: Identity, request: Empty) -> GatewayMode:
-        if sender.tag not in self._trust.voters_by_tag:
-            raise FrameRejected("member", f"{sender.name} is not a voter")
         self.changed.set()
         return GatewayMode(self.check is not None)
 
     async def _answer_check(self, sender: Identity, content: GatewayFiles) -> GatewayCheck:
-        require_admin(self._trust.book, sender, "check a gateway file")
         return GatewayCheck(is_enabled=False) if self.check is None else await self.check(content)
 
     def sign(self, by_role: Mapping[str, GatewayFiles]) -> ProposedSignature:

@@ -514,13 +514,11 @@ class Credentials:
 
     async def answer_granted(self, sender: Identity, request: Empty) -> Empty:
         """Handle `granted`: a voter has a new grant for this node, or one of its grants has expired."""
-        self._trust.require_voter(sender)
         self.renew_login_soon()
         return NOTHING
 
     async def answer_shredded(self, sender: Identity, request: ShreddedEpoch) -> ErasureStatus:
         """Handle `shredded`: report whether an epoch is erased here."""
-        self._trust.require_voter(sender)
         return ErasureStatus(await self._policy_sync.has_shredded(request.name))
 
 

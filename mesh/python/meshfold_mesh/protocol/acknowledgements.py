@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 
 __all__ = (
@@ -64,6 +65,7 @@ DURABLE_RESUME: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only the acknowledgements that the sender itself has paused"),
 )
 DURABLE_ACKNOWLEDGE: Final = Call(
     "durable_acknowledge",
@@ -73,4 +75,7 @@ DURABLE_ACKNOWLEDGE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(
+        scope="It is ignored unless the sender holds `PAYLOAD_OPEN` on `route`, or carries it to other sites"
+    ),
 )

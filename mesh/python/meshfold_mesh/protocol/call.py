@@ -16,6 +16,7 @@ import msgspec
 
 from meshfold_core.errors import FrameRejected, UnsupportedFormat
 from meshfold_core.record_codec import FIRST_LEVEL, EarlierShape, VersionedCodec
+from meshfold_mesh.protocol.access import Access
 
 __all__ = (
     "NOTHING",
@@ -62,7 +63,8 @@ NOTHING: Final = Empty()
 class Call(Generic[RequestT, ResponseT]):
     """A command, with its request and response types.
 
-    :raises TypeError: if the types do not handle unknown fields as `changes_mesh` requires
+    :raises TypeError: if the types do not handle unknown fields as `changes_mesh` requires, or if `access`
+        names a field that the request lacks
     """
 
     name: str
@@ -72,6 +74,8 @@ class Call(Generic[RequestT, ResponseT]):
     #: Who handles it. `node`: the addressed node. `voter`: any voter. `leader`: the leading voter; the others
     #: raise `NotLeader`.
     answered_by: Literal["node", "voter", "leader"]
+    #: who may make it, and about which objects
+    access: Access
     #: the default timeout for one node, in seconds
     timeout_s: float
     #: whether the call is idempotent; if not, it is never retried once it may have arrived
@@ -102,6 +106,9 @@ class Call(Generic[RequestT, ResponseT]):
             raise TypeError(f"the request of `{self.name}` must be a {base}")
         if _rejects_unknown_fields(self.answer):
             raise TypeError(f"the response of `{self.name}` must be a Record")
+        for field in self.access.fields:
+            if field.partition(".")[0] not in getattr(self.request, "__struct_fields__", ()):
+                raise TypeError(f"the request of `{self.name}` has no field `{field}`")
 
     @cached_property
     def request_codec(self) -> VersionedCodec[RequestT]:

@@ -13,7 +13,20 @@ import msgspec
 
 from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.protocol.access import (
+    Access,
+    ControlsConsumer,
+    Derived,
+    Either,
+    Holds,
+    HoldsAnyGrant,
+    OnConsumer,
+    UsesStore,
+    Voter,
+    When,
+)
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Name, Text
 from meshfold_mesh.protocol.paging import Page
@@ -453,6 +466,10 @@ class ChangedDeadLetters(Record, frozen=True):
     shared: tuple[Count, Count, Count] = (0, 0, 0)
 
 
+def _inputs_of(task: RegisterTask) -> list[str]:
+    return [count.route for count in TASK_PROGRESS.decode_untrusted(task.progress, "format").inputs]
+
+
 CONSUMER_REGISTER: Final = Call(
     "consumer_register",
     RegisterTask,
@@ -461,6 +478,12 @@ CONSUMER_REGISTER: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(
+        When("token", OnConsumer("name")),
+        UsesStore(Derived("the inputs in `progress`", _inputs_of)),
+        scope="A task without failover is stored under the sender's name. Its outputs are only "
+        "routes of which the sender is a writer",
+    ),
 )
 CONSUMER_PENDING: Final = Call(
     "consumer_pending",
@@ -470,6 +493,7 @@ CONSUMER_PENDING: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(When("failover", OnConsumer("name")), scope="Without failover, only a task of the sender"),
 )
 CONSUMER_TASKS: Final = Call(
     "consumer_tasks",
@@ -479,6 +503,7 @@ CONSUMER_TASKS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnConsumer("name")),
 )
 CONSUMER_MOVE: Final = Call(
     "consumer_move",
@@ -488,6 +513,11 @@ CONSUMER_MOVE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(
+        OnConsumer("task.name"),
+        UsesStore(Derived("the inputs in `task`", lambda move: _inputs_of(move.task))),
+        scope="Only from and to the sender's disk",
+    ),
 )
 CONSUMER_LIST: Final = Call(
     "consumer_list",
@@ -497,6 +527,7 @@ CONSUMER_LIST: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only consumers whose inputs the sender may read, or that it may control"),
 )
 CONSUMER_COMMAND: Final = Call(
     "consumer_command",
@@ -506,6 +537,10 @@ CONSUMER_COMMAND: Final = Call(
     timeout_s=5.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(
+        ControlsConsumer("consumer.name", "{action}"),
+        scope="A rewind reaches only the consumers downstream that the sender may control, too",
+    ),
 )
 CONSUMER_CANCEL: Final = Call(
     "consumer_cancel",
@@ -515,6 +550,7 @@ CONSUMER_CANCEL: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(ControlsConsumer("name", "cancel the command of")),
 )
 CONSUMER_UNREGISTER: Final = Call(
     "consumer_unregister",
@@ -524,6 +560,7 @@ CONSUMER_UNREGISTER: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(ControlsConsumer("name", "unregister")),
 )
 CONSUMER_PRODUCER: Final = Call(
     "consumer_producer",
@@ -533,6 +570,9 @@ CONSUMER_PRODUCER: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        HoldsAnyGrant("see who runs a consumer"), scope="The task is named only if the sender may list it"
+    ),
 )
 CONSUMER_SHOW: Final = Call(
     "consumer_show",
@@ -542,6 +582,15 @@ CONSUMER_SHOW: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        Either(
+            Holds(Action.META_READ | Action.KEY_ADMIN, "see consumers"),
+            OnConsumer(Derived("of each task", lambda show: [name for name, _ in show.tasks])),
+            reports_first=True,
+        ),
+        scope="Only tasks that the sender may list. Dead letters need control of it, and their values"
+        " `PAYLOAD_OPEN`",
+    ),
 )
 CONSUMER_SYNC: Final = Call(
     "consumer_sync",
@@ -551,6 +600,7 @@ CONSUMER_SYNC: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Either(Voter(), ControlsConsumer("name", "move"))),
 )
 CONSUMER_ACCEPT: Final = Call(
     "consumer_accept",
@@ -560,6 +610,7 @@ CONSUMER_ACCEPT: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(ControlsConsumer("name", "accept the gaps of")),
 )
 CONSUMER_LETTERS: Final = Call(
     "consumer_letters",
@@ -569,4 +620,5 @@ CONSUMER_LETTERS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(ControlsConsumer("name", "{action} the dead letters of")),
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from meshfold_mesh.protocol.access import Access
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.paging import Page, RouteName
 from meshfold_mesh.protocol.records import Heartbeat
@@ -76,6 +77,7 @@ CONTACTS: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only members that share or read routes which the sender may use"),
 )
 HEARTBEAT: Final = Call(
     "heartbeat",
@@ -85,4 +87,5 @@ HEARTBEAT: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only the counters of routes that the sender may read"),
 )

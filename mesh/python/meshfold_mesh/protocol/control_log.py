@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, Administers, ChangesKey, ReadsKeys
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 
 __all__ = (
@@ -121,7 +122,14 @@ class LogUsage(Record, frozen=True):
 
 
 LOG_GET: Final = Call(
-    "log_get", LogKey, LogValue, answered_by="leader", timeout_s=2.0, repeatable=True, changes_mesh=False
+    "log_get",
+    LogKey,
+    LogValue,
+    answered_by="leader",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(ReadsKeys("key")),
 )
 LOG_SUBMIT: Final = Call(
     "log_submit",
@@ -132,9 +140,17 @@ LOG_SUBMIT: Final = Call(
     repeatable=True,
     changes_mesh=True,
     work=500,
+    access=Access(ChangesKey("key", "op")),
 )
 LOG_WATCH: Final = Call(
-    "log_watch", WatchLog, ChangePage, answered_by="voter", timeout_s=2.0, repeatable=True, changes_mesh=False
+    "log_watch",
+    WatchLog,
+    ChangePage,
+    answered_by="voter",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(ReadsKeys("prefix")),
 )
 LOG_SNAPSHOT: Final = Call(
     "log_snapshot",
@@ -144,7 +160,15 @@ LOG_SNAPSHOT: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(ReadsKeys("prefix"), scope="Only the sender's own cursors"),
 )
 LOG_USAGE: Final = Call(
-    "log_usage", Empty, LogUsage, answered_by="voter", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "log_usage",
+    Empty,
+    LogUsage,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(Administers("see who takes up how much of the control log")),
 )

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.protocol.access import Access, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.paging import RouteName
 
@@ -118,7 +119,14 @@ class ErasureStatus(Record, frozen=True):
 
 
 CHALLENGE: Final = Call(
-    "challenge", Empty, Challenge, answered_by="voter", timeout_s=1.0, repeatable=True, changes_mesh=False
+    "challenge",
+    Empty,
+    Challenge,
+    answered_by="voter",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(scope="The challenge is valid only for the sender"),
 )
 KEYS: Final = Call(
     "keys",
@@ -129,6 +137,9 @@ KEYS: Final = Call(
     repeatable=True,
     changes_mesh=True,
     work=2000,
+    access=Access(
+        scope="Only the sender's own grants and keys, after it has proved that it has its identity key"
+    ),
 )
 KEYS_OF: Final = Call(
     "keys_of",
@@ -139,6 +150,10 @@ KEYS_OF: Final = Call(
     repeatable=True,
     changes_mesh=False,
     work=2000,
+    access=Access(
+        HoldsAnyGrant("relay a request for keys"),
+        scope="The keys are encrypted for the member that they belong to",
+    ),
 )
 RELAY_KEYS: Final = Call(
     "relay_keys",
@@ -148,10 +163,18 @@ RELAY_KEYS: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only the sender's own keys, encrypted for it"),
 )
 #: A voter notifies a node that its grants have changed. A node that misses this finds out later.
 GRANTED: Final = Call(
-    "granted", Empty, Empty, answered_by="node", timeout_s=1.0, repeatable=True, changes_mesh=False
+    "granted",
+    Empty,
+    Empty,
+    answered_by="node",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(Voter()),
 )
 SHREDDED: Final = Call(
     "shredded",
@@ -161,4 +184,5 @@ SHREDDED: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Voter()),
 )

@@ -17,6 +17,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route, Secrecy
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX, outline_of, sent_description
+from meshfold_mesh.protocol.access import Access, SeesRoutes
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX, ROUTES_MAX, Page, RouteName
 from meshfold_mesh.protocol.store import Retention
@@ -214,6 +215,7 @@ DECLARE_LIVE: Final = Call(
     timeout_s=15.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(scope="Each route on which the sender lacks `OWN` is rejected separately"),
 )
 DECLARATION_FIND: Final = Call(
     "declaration_find",
@@ -223,6 +225,7 @@ DECLARATION_FIND: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(SeesRoutes("route")),
 )
 DECLARATION_LIST: Final = Call(
     "declaration_list",
@@ -232,4 +235,5 @@ DECLARATION_LIST: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only routes that the sender may use"),
 )

@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, HoldsAnyGrant
 from meshfold_mesh.protocol.call import Call, Count, Empty, Record
 
 __all__ = (
@@ -100,6 +101,7 @@ ALIVE: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(HoldsAnyGrant("see who is here")),
 )
 FIND_MEMBER: Final = Call(
     "find_member",
@@ -109,6 +111,7 @@ FIND_MEMBER: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(HoldsAnyGrant("see who is here")),
 )
 FIND_ROUTE: Final = Call(
     "find_route",
@@ -118,6 +121,7 @@ FIND_ROUTE: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(HoldsAnyGrant("see who is here"), scope="The response has only what the sender may read"),
 )
 CLOCK: Final = Call(
     "clock",
@@ -128,4 +132,5 @@ CLOCK: Final = Call(
     repeatable=True,
     changes_mesh=False,
     needs_grants=False,
+    access=Access(scope="The response has only the state of the clock"),
 )

@@ -6,7 +6,10 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_consensus import election_address
+from meshfold_mesh.protocol.access import Access, Administers, Derived, HoldsAnyGrant, Leads, OnConsumer
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
+from meshfold_mesh.protocol.subjects import GROUP
 
 __all__ = (
     "CONSUMER_ROSTER",
@@ -129,6 +132,10 @@ class CandidateReports(Record, frozen=True):
     reports: dict[str, bytes]
 
 
+def _patterns_of_group(request: StepDown) -> list[str]:
+    return [">" if request.name == GROUP else election_address(request.name).text]
+
+
 ELECTION_CAMPAIGN: Final = Call(
     "election_campaign",
     Campaign,
@@ -137,6 +144,7 @@ ELECTION_CAMPAIGN: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Leads("name")),
 )
 ELECTION_KEEP: Final = Call(
     "election_keep",
@@ -146,6 +154,7 @@ ELECTION_KEEP: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Leads("name"), scope="Only the sender's own lease"),
 )
 ELECTION_RESIGN: Final = Call(
     "election_resign",
@@ -155,6 +164,7 @@ ELECTION_RESIGN: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(scope="Only the sender's own lease"),
 )
 ELECTION_CURRENT: Final = Call(
     "election_current",
@@ -164,6 +174,7 @@ ELECTION_CURRENT: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(HoldsAnyGrant("see who leads")),
 )
 GROUP_LEADER: Final = Call(
     "group_leader",
@@ -173,6 +184,7 @@ GROUP_LEADER: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(HoldsAnyGrant("see who leads")),
 )
 #: The response names the leader that stepped down. A retry would make its successor step down, too.
 GROUP_STEP_DOWN: Final = Call(
@@ -183,6 +195,12 @@ GROUP_STEP_DOWN: Final = Call(
     timeout_s=5.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(
+        Administers(
+            "make a leader step down",
+            Derived("the election `name`, or all routes for the voters", _patterns_of_group),
+        )
+    ),
 )
 CONSUMER_ROSTER: Final = Call(
     "consumer_roster",
@@ -192,4 +210,5 @@ CONSUMER_ROSTER: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnConsumer("consumer")),
 )

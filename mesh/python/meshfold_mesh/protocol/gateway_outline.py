@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from meshfold_mesh.protocol.access import Access, HoldsAnyGrant
 from meshfold_mesh.protocol.call import Call, Empty, Record
 from meshfold_mesh.protocol.field_types import Name
 
@@ -57,4 +58,5 @@ GATEWAY_OUTLINE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )

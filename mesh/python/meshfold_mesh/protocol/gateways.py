@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, Administers, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 
 __all__ = (
@@ -112,6 +113,7 @@ GATEWAY_SYNC: Final = Call(
     repeatable=True,
     changes_mesh=True,
     work=50_000,
+    access=Access(scope="Only the sender's own gateway file and state"),
 )
 #: Only a voter may send it.
 GATEWAY_CHANGED: Final = Call(
@@ -123,6 +125,7 @@ GATEWAY_CHANGED: Final = Call(
     repeatable=True,
     changes_mesh=False,
     needs_grants=False,
+    access=Access(Voter()),
 )
 #: Only an administrator may send it. It starts nothing.
 GATEWAY_CHECK: Final = Call(
@@ -133,4 +136,5 @@ GATEWAY_CHECK: Final = Call(
     timeout_s=30.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Administers("check a gateway file")),
 )

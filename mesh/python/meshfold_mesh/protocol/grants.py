@@ -6,8 +6,10 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, Administers, Derived, Stored
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_security import Grant
 
 __all__ = (
     "GRANT_ISSUE",
@@ -27,6 +29,7 @@ __all__ = (
     "LinkCapability",
     "RevokeGrant",
     "ShowGrant",
+    "patterns_of",
 )
 
 #: The reason why a node has a grant.
@@ -133,6 +136,11 @@ class GrantRevocation(Record, frozen=True):
     policy_epoch: int
 
 
+def patterns_of(grant: Grant) -> tuple[str, ...]:
+    """Return every pattern that a grant names. Whoever administers all of them may change the grant."""
+    return tuple(capability.pattern for capability in grant.capabilities) or (">",)
+
+
 GRANT_LIST: Final = Call(
     "grants",
     Empty,
@@ -142,6 +150,7 @@ GRANT_LIST: Final = Call(
     repeatable=True,
     changes_mesh=False,
     work=2000,
+    access=Access(scope="Only grants that the sender holds or administers"),
 )
 GRANT_SHOW: Final = Call(
     "grant_show",
@@ -151,6 +160,7 @@ GRANT_SHOW: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only grants that the sender holds or administers"),
 )
 GRANT_ISSUE: Final = Call(
     "grant_issue",
@@ -161,6 +171,12 @@ GRANT_ISSUE: Final = Call(
     repeatable=True,
     changes_mesh=True,
     work=5000,
+    access=Access(
+        Administers(
+            "change grants",
+            Derived("the routes of `grant`", lambda issue: patterns_of(Grant.parse(issue.grant))),
+        )
+    ),
 )
 GRANT_REVOKE: Final = Call(
     "grant_revoke",
@@ -170,4 +186,5 @@ GRANT_REVOKE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("change grants", Stored("the routes of the grant `id`"))),
 )

@@ -10,7 +10,9 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_core.model.registry import Action
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
+from meshfold_mesh.protocol.access import Access, Either, Itself, OnRoutes
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.paging import RouteName
 from meshfold_mesh.protocol.raised_errors import RaisedError
@@ -72,4 +74,7 @@ INVOKE: Final = Call(
     changes_mesh=False,
     has_own_limits=True,
     is_binary=True,
+    access=Access(
+        Either(Itself(), OnRoutes(Action.WRITE_REQUEST, "address")), scope="The limits of the grant apply"
+    ),
 )

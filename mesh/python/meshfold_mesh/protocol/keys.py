@@ -6,8 +6,13 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, Administers, Derived, Either, OnRoutes, Owns, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_security.capability import check_pattern
+from meshfold_security.key_tree import path_of
 
 __all__ = (
     "EARLIER_KEY",
@@ -24,6 +29,7 @@ __all__ = (
     "Rotation",
     "ShredKey",
     "Shredding",
+    "rotated_path",
 )
 
 
@@ -111,6 +117,22 @@ class EarlierKey(Record, frozen=True):
     keys: dict[str, Annotated[bytes, Meta(min_length=32, max_length=32)]] = {}
 
 
+def rotated_path(request: RotateKey) -> tuple[str, ...]:
+    """Return the node of the key tree that a request rotates.
+
+    :raises WiringError: if it names neither a route nor a prefix
+    """
+    if request.route.endswith(">"):
+        check_pattern(request.route)
+        return path_of(request.route)
+    return Address.parse(request.route).tokens
+
+
+def _rotated_patterns(request: RotateKey) -> list[str]:
+    path = rotated_path(request)
+    return [".".join((*path, ">") if request.route.endswith(">") else path)]
+
+
 EARLIER_KEY: Final = Call(
     "earlier_key",
     FetchEarlierKey,
@@ -119,9 +141,21 @@ EARLIER_KEY: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        Either(Owns("route"), OnRoutes(Action.META_READ, "route")),
+        When("payloads", Either(Owns("route"), OnRoutes(Action.PAYLOAD_OPEN, "route"))),
+        scope="Only keys from the time of the sender's permission",
+    ),
 )
 KEY_LIST: Final = Call(
-    "key_ls", Empty, EpochList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+    "key_ls",
+    Empty,
+    EpochList,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(Administers("list key epochs")),
 )
 #: A retry only starts one more epoch, which is harmless.
 KEY_ROTATE: Final = Call(
@@ -132,6 +166,7 @@ KEY_ROTATE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("rotate keys", Derived("`route`", _rotated_patterns))),
 )
 KEY_DECLARE: Final = Call(
     "key_declare",
@@ -142,6 +177,7 @@ KEY_DECLARE: Final = Call(
     repeatable=True,
     changes_mesh=True,
     work=5000,
+    access=Access(OnRoutes(Action.OWN, "route")),
 )
 #: The voter waits for a confirmation from every running grantee.
 KEY_SHRED: Final = Call(
@@ -152,4 +188,5 @@ KEY_SHRED: Final = Call(
     timeout_s=60.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("shred keys", "route")),
 )

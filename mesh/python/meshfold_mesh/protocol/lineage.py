@@ -8,6 +8,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, Holds, HoldsAnyGrant
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.field_types import Int64, Name
 from meshfold_mesh.protocol.store import RouteState
@@ -120,6 +122,10 @@ DURABLE_LOCATE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        Holds(Action.META_READ | Action.OWN, "find the route of an event"),
+        scope="The response has only what the sender may read",
+    ),
 )
 WHY: Final = Call(
     "why",
@@ -130,6 +136,7 @@ WHY: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+    access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )
 #: The node that runs a link responds with what the remote site knows.
 SITE_WHY: Final = Call(
@@ -141,6 +148,9 @@ SITE_WHY: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+    access=Access(
+        Holds(Action.META_READ, "ask another site"), scope="The response has only what the sender may read"
+    ),
 )
 
 

@@ -9,6 +9,8 @@ from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, Administers, Holds, LinkNode, OnRoutes
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX, TypedValue
@@ -259,6 +261,7 @@ def _call(
     answer: type[ResponseT],
     answered_by: Literal["leader", "node"] = "leader",
     *,
+    access: Access,
     repeatable: bool = True,
 ) -> Call[RequestT, ResponseT]:
     return Call(
@@ -266,25 +269,66 @@ def _call(
         request,
         answer,
         answered_by=answered_by,
+        access=access,
         timeout_s=10.0,
         repeatable=repeatable,
         changes_mesh=issubclass(request, ChangeRequest),
     )
 
 
-LINK_INVITE: Final = _call("link_invite", InviteSites, LinkToken)
-LINK_JOIN: Final = _call("link_join", JoinSite, SiteRow)
-LINK_REMOVE: Final = _call("link_remove", RemoveSite, SiteRow)
-LINK_WITHDRAW: Final = _call("link_withdraw", WithdrawTokens, WithdrawnTokens)
-LINK_SITES: Final = _call("link_sites", Empty, SiteList)
-LINK_PLAN: Final = _call("link_plan", LinkPlanQuery, LinkPlan)
-LINK_ADMIT: Final = _call("link_admit", AdmitSite, SiteRow)
-LINK_REVOCATIONS: Final = _call("link_revocations", SiteQuery, SignedRevocations)
-LINK_REVOKED: Final = _call("link_revoked", ReportRevocations, Empty)
+LINK_INVITE: Final = _call("link_invite", InviteSites, LinkToken, access=Access(Administers("invite a site")))
+LINK_JOIN: Final = _call("link_join", JoinSite, SiteRow, access=Access(Administers("join another site")))
+LINK_REMOVE: Final = _call("link_remove", RemoveSite, SiteRow, access=Access(Administers("remove a site")))
+LINK_WITHDRAW: Final = _call(
+    "link_withdraw",
+    WithdrawTokens,
+    WithdrawnTokens,
+    access=Access(Administers("withdraw the tokens of a link")),
+)
+LINK_SITES: Final = _call(
+    "link_sites", Empty, SiteList, access=Access(Holds(Action.META_READ, "see the other sites"))
+)
+LINK_PLAN: Final = _call("link_plan", LinkPlanQuery, LinkPlan, access=Access(LinkNode()))
+LINK_ADMIT: Final = _call(
+    "link_admit", AdmitSite, SiteRow, access=Access(LinkNode(), scope="The site must have a valid token")
+)
+LINK_REVOCATIONS: Final = _call("link_revocations", SiteQuery, SignedRevocations, access=Access(LinkNode()))
+LINK_REVOKED: Final = _call(
+    "link_revoked",
+    ReportRevocations,
+    Empty,
+    access=Access(LinkNode(), scope="That site must have signed the statement"),
+)
 #: These two carry a `SiteVoters` statement, which revokes former voters.
-LINK_VOTERS: Final = _call("link_voters", Empty, SignedRevocations)
-LINK_VOTERS_CHANGED: Final = _call("link_voters_changed", ReportRevocations, Empty)
+LINK_VOTERS: Final = _call("link_voters", Empty, SignedRevocations, access=Access(LinkNode()))
+LINK_VOTERS_CHANGED: Final = _call(
+    "link_voters_changed",
+    ReportRevocations,
+    Empty,
+    access=Access(LinkNode(), scope="That site must have signed the statement"),
+)
 
-LINK_SHOW: Final = _call("link_show", SiteQuery, LinkReport, "node")
-SITE_WRITE: Final = _call("site_write", SiteWrite, SiteWritten, "node", repeatable=False)
-SITE_PAYLOAD: Final = _call("site_payload", SiteChunk, ChunkPart, "node")
+LINK_SHOW: Final = _call(
+    "link_show",
+    SiteQuery,
+    LinkReport,
+    "node",
+    access=Access(
+        Holds(Action.META_READ, "see a link"), scope="The response has only what the sender may read"
+    ),
+)
+SITE_WRITE: Final = _call(
+    "site_write",
+    SiteWrite,
+    SiteWritten,
+    "node",
+    repeatable=False,
+    access=Access(OnRoutes(Action.WRITE_REQUEST, "address"), scope="The limits of the grant apply"),
+)
+SITE_PAYLOAD: Final = _call(
+    "site_payload",
+    SiteChunk,
+    ChunkPart,
+    "node",
+    access=Access(OnRoutes(Action.PAYLOAD_OPEN, "query.route"), scope="A grant with limits is denied"),
+)

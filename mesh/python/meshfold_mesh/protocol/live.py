@@ -6,7 +6,9 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_core.model.registry import Action
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
+from meshfold_mesh.protocol.access import Access, OnRoutes
 from meshfold_mesh.protocol.call import Call, Count, Record
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX, Page, RouteName
 
@@ -155,6 +157,7 @@ RETAINED: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Each route that the sender may not read is denied separately"),
 )
 OFFSETS: Final = Call(
     "offsets",
@@ -164,10 +167,25 @@ OFFSETS: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only the offsets in the sender's own events"),
 )
 FRAMES: Final = Call(
-    "frames", FramesQuery, FramePage, answered_by="node", timeout_s=2.0, repeatable=True, changes_mesh=False
+    "frames",
+    FramesQuery,
+    FramePage,
+    answered_by="node",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(scope="Only frames of routes that the sender may read"),
 )
 PAYLOAD: Final = Call(
-    "payload", ChunkQuery, ChunkPart, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "payload",
+    ChunkQuery,
+    ChunkPart,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(OnRoutes(Action.PAYLOAD_OPEN, "route"), scope="The limits of the grant apply"),
 )

@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, Administers, Either, Itself
 from meshfold_mesh.protocol.call import Call, Count, Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.lineage import LocateRoute
@@ -91,6 +92,7 @@ LOCAL_LOCATE: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+    access=Access(scope="The address needs `META_READ`, and the rest the same as `local_batches`"),
 )
 LOCAL_BATCHES: Final = Call(
     "local_batches",
@@ -100,6 +102,10 @@ LOCAL_BATCHES: Final = Call(
     timeout_s=15.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        Either(Itself(), Administers("read the local routes of another node")),
+        scope="Another node also needs `PAYLOAD_OPEN` on the route, for all times",
+    ),
 )
 LOCAL_SUMMARIES: Final = Call(
     "local_summaries",
@@ -109,4 +115,8 @@ LOCAL_SUMMARIES: Final = Call(
     timeout_s=15.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        Either(Itself(), Administers("read the local routes of another node")),
+        scope="Another node also needs `PAYLOAD_OPEN` on the route, for all times",
+    ),
 )

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, Administers, Either, Holds, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.gateways import RolloutState
 from meshfold_mesh.protocol.policy import SignedChange
@@ -152,6 +154,7 @@ MEMBER: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Holds(Action.KEY_ADMIN, "change grants")),
 )
 MEMBER_LIST: Final = Call(
     "members",
@@ -162,6 +165,7 @@ MEMBER_LIST: Final = Call(
     repeatable=True,
     changes_mesh=False,
     work=2000,
+    access=Access(HoldsAnyGrant("list members")),
 )
 MEMBER_APPROVE: Final = Call(
     "member_approve",
@@ -171,6 +175,7 @@ MEMBER_APPROVE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("approve a member")),
 )
 MEMBER_RETIRE: Final = Call(
     "member_retire",
@@ -180,6 +185,7 @@ MEMBER_RETIRE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("retire a member")),
 )
 MEMBER_REMOVE: Final = Call(
     "member_rm",
@@ -189,6 +195,7 @@ MEMBER_REMOVE: Final = Call(
     timeout_s=10.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(Administers("remove a member")),
 )
 NODE_DECIDE: Final = Call(
     "node_decide",
@@ -198,9 +205,20 @@ NODE_DECIDE: Final = Call(
     timeout_s=10.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(Administers("decide between two copies of a node")),
 )
 INVITE_PUT: Final = Call(
-    "invite_put", PutInvite, Empty, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=True
+    "invite_put",
+    PutInvite,
+    Empty,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+    access=Access(
+        Either(Voter(), Administers("invite nodes")),
+        scope="Unless the sender is a voter, the issuer of one must have signed a new token",
+    ),
 )
 INVITE_LIST: Final = Call(
     "invite_ls",
@@ -210,6 +228,7 @@ INVITE_LIST: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Administers("list tokens")),
 )
 INVITE_WITHDRAW: Final = Call(
     "invite_withdraw",
@@ -219,4 +238,5 @@ INVITE_WITHDRAW: Final = Call(
     timeout_s=10.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(Administers("withdraw tokens")),
 )

@@ -6,8 +6,10 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from meshfold_core.model.registry import Action
 from meshfold_core.query.commands import DEADLINE_MS, PAGE_ROWS
 from meshfold_core.query.rows import QueryResponse
+from meshfold_mesh.protocol.access import Access, Administers, Either, HoldsAnyGrant, Itself, OnRoutes
 from meshfold_mesh.protocol.call import Call, Empty, Record
 from meshfold_mesh.protocol.field_types import Int64, Measure, Name, Text
 
@@ -249,6 +251,9 @@ GRAPH: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        scope="Each command needs the action that it declares. The response has only what the sender may read"
+    ),
 )
 LATEST: Final = Call(
     "latest",
@@ -259,6 +264,9 @@ LATEST: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+    access=Access(
+        Either(Itself(), OnRoutes(Action.PAYLOAD_OPEN, "route")), scope="The limits of the grant apply"
+    ),
 )
 PREVIEWS: Final = Call(
     "previews",
@@ -270,6 +278,7 @@ PREVIEWS: Final = Call(
     changes_mesh=False,
     about_routes=True,
     work=1000,
+    access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )
 #: A node responds based on the grants that it knows. A voter knows all grants.
 EXPLAIN: Final = Call(
@@ -280,6 +289,9 @@ EXPLAIN: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        HoldsAnyGrant("query this mesh"), scope="A query about another member needs `KEY_ADMIN` on `route`"
+    ),
 )
 REFUSALS: Final = Call(
     "refusals",
@@ -289,6 +301,7 @@ REFUSALS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )
 EXCEPTIONS: Final = Call(
     "exceptions",
@@ -298,9 +311,20 @@ EXCEPTIONS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        HoldsAnyGrant("query this mesh"),
+        scope="It is denied unless the sender may read the values of all routes",
+    ),
 )
 AUDIT: Final = Call(
-    "audit", AuditQuery, AuditTail, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "audit",
+    AuditQuery,
+    AuditTail,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(Either(Itself(), Administers("read the audit log"))),
 )
 DURABLE_OFFSET: Final = Call(
     "durable_offset",
@@ -310,4 +334,5 @@ DURABLE_OFFSET: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="The response is empty unless the sender holds `OWN` on `route`"),
 )

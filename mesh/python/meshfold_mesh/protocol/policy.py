@@ -9,6 +9,7 @@ from typing import Annotated, Final, Generic, TypeVar
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
 
 __all__ = (
@@ -78,7 +79,15 @@ POLICY_SIGN: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Voter(), scope="The sender must lead"),
 )
 VOTER_KEYS: Final = Call(
-    "voter_keys", KeyNames, VoterKeys, answered_by="voter", timeout_s=3.0, repeatable=True, changes_mesh=False
+    "voter_keys",
+    KeyNames,
+    VoterKeys,
+    answered_by="voter",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(Voter()),
 )

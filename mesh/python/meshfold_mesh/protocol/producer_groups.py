@@ -7,6 +7,8 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, OnConsumer, OnRoutes, UsesStore, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 from meshfold_mesh.protocol.paging import RouteName
 from meshfold_mesh.protocol.store import StreamOffset
@@ -92,6 +94,7 @@ DURABLE_JOIN_GROUP: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnRoutes(Action.OWN, "route"), When("consumer", OnConsumer("consumer"))),
 )
 DURABLE_GROUPS: Final = Call(
     "durable_groups",
@@ -101,4 +104,5 @@ DURABLE_GROUPS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(UsesStore("route")),
 )

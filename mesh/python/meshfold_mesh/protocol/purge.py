@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, Administers, Derived, OnRoutes
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 
 __all__ = (
@@ -68,6 +71,12 @@ class TombstoneResponse(Record, frozen=True):
     is_declared: bool
 
 
+def _purged_patterns(request: PurgeRequest) -> list[str]:
+    if request.lost:
+        return [Address.parse(request.route).pattern if request.route else ">"]
+    return [Address.parse(request.route).text]
+
+
 DURABLE_TOMBSTONE: Final = Call(
     "durable_tombstone",
     TombstoneQuery,
@@ -76,6 +85,7 @@ DURABLE_TOMBSTONE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(OnRoutes(Action.OWN, "route"), scope="Only the sender's own rows"),
 )
 DURABLE_PURGE: Final = Call(
     "durable_purge",
@@ -85,4 +95,10 @@ DURABLE_PURGE: Final = Call(
     timeout_s=15.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(
+        Administers(
+            "purge a durable route or accept a loss",
+            Derived("`route`, or all routes if that is empty", _purged_patterns),
+        )
+    ),
 )

@@ -11,6 +11,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from meshfold_core.flow.mailbox import GroupSnapshot
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, OnConsumer
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.consumers import DeadLetterRow
 
@@ -217,6 +219,11 @@ QUEUE_LEASE: Final = Call(
     timeout_s=4.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(
+        OnConsumer("queue", (Action.WRITE_REQUEST, Action.OWN)),
+        scope="Only for the sender's workers. It also needs `PAYLOAD_OPEN` without limits on the "
+        "route of the jobs",
+    ),
 )
 QUEUE_SETTLE: Final = Call(
     "queue_settle",
@@ -226,9 +233,19 @@ QUEUE_SETTLE: Final = Call(
     timeout_s=4.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(
+        OnConsumer("queue", (Action.WRITE_REQUEST, Action.OWN)), scope="Only the jobs of the sender's workers"
+    ),
 )
 QUEUE_LEAVE: Final = Call(
-    "queue_leave", LeaveQuery, Empty, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
+    "queue_leave",
+    LeaveQuery,
+    Empty,
+    answered_by="node",
+    timeout_s=4.0,
+    repeatable=True,
+    changes_mesh=True,
+    access=Access(OnConsumer("queue", (Action.WRITE_REQUEST, Action.OWN)), scope="Only the sender's workers"),
 )
 QUEUE_CANCEL: Final = Call(
     "queue_cancel",
@@ -238,6 +255,7 @@ QUEUE_CANCEL: Final = Call(
     timeout_s=4.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnConsumer("queue", (Action.OWN, Action.KEY_ADMIN))),
 )
 QUEUE_PURGE: Final = Call(
     "queue_purge",
@@ -247,4 +265,5 @@ QUEUE_PURGE: Final = Call(
     timeout_s=4.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnConsumer("queue", (Action.OWN, Action.KEY_ADMIN))),
 )

@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from meshfold_mesh.protocol.access import Access
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 
 __all__ = ("REPLICAS_MAX", "REPLICA_ADMIT", "AdmitReplica", "AdmittedReplica", "member_of", "replica_name")
@@ -56,4 +57,5 @@ REPLICA_ADMIT: Final = Call(
     repeatable=True,
     changes_mesh=True,
     work=5000,
+    access=Access(scope="Only a replica of the sender, which must not be a voter, a link node or a replica"),
 )

@@ -17,6 +17,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from meshfold_core.record_codec import FIRST_LEVEL
+from meshfold_mesh.protocol.access import Access, Either, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.elections import GroupRow
@@ -313,4 +314,8 @@ REPORT: Final = Call(
     repeatable=True,
     changes_mesh=False,
     work=1000,
+    access=Access(
+        Either(Voter(), HoldsAnyGrant("query this mesh")),
+        scope="Unless the sender is a voter, the response has only what it may read",
+    ),
 )

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 import msgspec
 
 from meshfold_core.model.route import Secrecy
+from meshfold_mesh.protocol.access import Access, HoldsAnyGrant
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.field_types import Counts, Int64, Measure, Name
 
@@ -220,4 +221,5 @@ ROWS: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+    access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from meshfold_mesh.protocol.access import Access, Administers
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
 from meshfold_mesh.protocol.grants import GrantRow
 
@@ -105,6 +106,7 @@ RULES_EXPORT: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Administers("see the rules")),
 )
 #: The voters remember the plan, for `rules_apply` of the same text.
 RULES_PLAN: Final = Call(
@@ -115,6 +117,7 @@ RULES_PLAN: Final = Call(
     timeout_s=20.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("plan rules")),
 )
 RULES_APPLY: Final = Call(
     "rules_apply",
@@ -124,4 +127,5 @@ RULES_APPLY: Final = Call(
     timeout_s=60.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("apply rules")),
 )

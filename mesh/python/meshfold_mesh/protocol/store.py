@@ -9,10 +9,12 @@ import msgspec
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, Secrecy
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.base.durations import duration_text
+from meshfold_mesh.protocol.access import Access, Administers, Holds, OnRoutes, UsesStore, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.paging import ROUTES_MAX, Page, RouteName
@@ -610,6 +612,7 @@ DURABLE_DECLARE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnRoutes(Action.OWN, "route")),
 )
 #: Raises the error that `durable_declare` would raise, and changes nothing.
 DURABLE_DRY_RUN: Final = Call(
@@ -620,6 +623,7 @@ DURABLE_DRY_RUN: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnRoutes(Action.OWN, "route")),
 )
 DURABLE_FOLLOW: Final = Call(
     "durable_follow",
@@ -630,6 +634,7 @@ DURABLE_FOLLOW: Final = Call(
     repeatable=True,
     changes_mesh=False,
     work=500,
+    access=Access(UsesStore("routes"), scope="Only entries from the time of the sender's permission"),
 )
 DURABLE_PULL: Final = Call(
     "durable_pull",
@@ -639,6 +644,7 @@ DURABLE_PULL: Final = Call(
     timeout_s=5.0,
     repeatable=False,
     changes_mesh=False,
+    access=Access(scope="Only the sender's own readers"),
 )
 DURABLE_RELEASE: Final = Call(
     "durable_release",
@@ -648,6 +654,7 @@ DURABLE_RELEASE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only the sender's own readers"),
 )
 DURABLE_PROVE: Final = Call(
     "durable_prove",
@@ -658,6 +665,7 @@ DURABLE_PROVE: Final = Call(
     repeatable=True,
     changes_mesh=False,
     is_binary=True,
+    access=Access(UsesStore("route")),
 )
 DURABLE_STATE: Final = Call(
     "durable_state",
@@ -667,6 +675,7 @@ DURABLE_STATE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(UsesStore("route")),
 )
 DURABLE_SCHEMA: Final = Call(
     "durable_schema",
@@ -676,6 +685,7 @@ DURABLE_SCHEMA: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(UsesStore("route")),
 )
 DURABLE_ROUTES: Final = Call(
     "durable_routes",
@@ -685,6 +695,7 @@ DURABLE_ROUTES: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only routes that the sender may read or carry"),
 )
 DURABLE_GENERATION: Final = Call(
     "durable_generation",
@@ -694,6 +705,7 @@ DURABLE_GENERATION: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(UsesStore("route")),
 )
 DURABLE_TRIM: Final = Call(
     "durable_trim",
@@ -703,6 +715,7 @@ DURABLE_TRIM: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnRoutes(Action.OWN, "route")),
 )
 DURABLE_QUOTA: Final = Call(
     "durable_quota",
@@ -712,6 +725,7 @@ DURABLE_QUOTA: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(OnRoutes(Action.OWN, "route")),
 )
 DURABLE_USAGE: Final = Call(
     "durable_usage",
@@ -721,6 +735,7 @@ DURABLE_USAGE: Final = Call(
     timeout_s=15.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Administers("see who uses the store")),
 )
 DURABLE_SET_QUOTA: Final = Call(
     "durable_set_quota",
@@ -730,6 +745,7 @@ DURABLE_SET_QUOTA: Final = Call(
     timeout_s=15.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("set a quota")),
 )
 DURABLE_RETENTION: Final = Call(
     "durable_retention",
@@ -739,6 +755,7 @@ DURABLE_RETENTION: Final = Call(
     timeout_s=15.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("set the retention of a route", "route")),
 )
 DURABLE_STORE: Final = Call(
     "durable_store",
@@ -748,6 +765,7 @@ DURABLE_STORE: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Holds(Action.META_READ, "see the store")),
 )
 #: A voter notifies the only writer of a route that it has got a second one. A node that misses this finds
 #: out when it repeats `durable_follow`.
@@ -759,4 +777,5 @@ DURABLE_WRITER_ADDED: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Voter()),
 )

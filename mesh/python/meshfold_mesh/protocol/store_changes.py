@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, Carries
 from meshfold_mesh.protocol.call import Call, Count, Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.store import StreamOffset
@@ -50,4 +51,5 @@ DURABLE_CHANGES: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(Carries("patterns")),
 )

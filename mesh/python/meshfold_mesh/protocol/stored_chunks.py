@@ -7,6 +7,8 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, OnRoutes
 from meshfold_mesh.protocol.call import Call, Count, Record
 from meshfold_mesh.protocol.live import ChunkQuery
 
@@ -46,4 +48,5 @@ DURABLE_CHUNK: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(OnRoutes(Action.PAYLOAD_OPEN, "chunk.route"), scope="A grant with limits gets no chunks"),
 )

@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, Administers
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 
 __all__ = (
@@ -93,6 +94,7 @@ TOKEN_CREATE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("create tokens")),
 )
 TOKEN_REVOKE: Final = Call(
     "token_revoke",
@@ -102,9 +104,17 @@ TOKEN_REVOKE: Final = Call(
     timeout_s=10.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(Administers("revoke tokens")),
 )
 TOKEN_LIST: Final = Call(
-    "token_list", Empty, TokenList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+    "token_list",
+    Empty,
+    TokenList,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(Administers("list tokens")),
 )
 TOKEN_TABLE: Final = Call(
     "token_table",
@@ -115,4 +125,5 @@ TOKEN_TABLE: Final = Call(
     repeatable=True,
     changes_mesh=False,
     work=20_000,
+    access=Access(scope="Only the permissions of tokens that the sender holds itself"),
 )

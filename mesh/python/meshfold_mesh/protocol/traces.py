@@ -7,6 +7,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_mesh.protocol.access import Access, HoldsAnyGrant
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.field_types import Int64, Name
 from meshfold_mesh.protocol.lineage import DEPTH_MAX
@@ -84,6 +85,7 @@ TRACE: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+    access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )
 
 

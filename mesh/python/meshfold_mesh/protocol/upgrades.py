@@ -6,6 +6,8 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, Administers, Holds, LinkNode
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import FormatLevel, Name
 from meshfold_mesh.protocol.policy import SignedChange
@@ -82,6 +84,7 @@ UPGRADE_STATUS: Final = Call(
     repeatable=True,
     changes_mesh=False,
     work=1000,
+    access=Access(Holds(Action.META_READ, "see the progress of an upgrade")),
 )
 UPGRADE_FINISH: Final = Call(
     "upgrade_finish",
@@ -91,6 +94,7 @@ UPGRADE_FINISH: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("finish an upgrade")),
 )
 UPGRADE_SITE: Final = Call(
     "upgrade_site",
@@ -100,4 +104,5 @@ UPGRADE_SITE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(LinkNode()),
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
+from meshfold_mesh.protocol.access import Access, Administers, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.policy import SignedChange
 
@@ -120,7 +121,14 @@ class GracePeriod(Record, frozen=True):
 
 
 VOTER_STATE: Final = Call(
-    "voter_state", Empty, VoterStatus, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "voter_state",
+    Empty,
+    VoterStatus,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(HoldsAnyGrant("see the voters")),
 )
 VOTER_APPOINT: Final = Call(
     "voter_appoint",
@@ -130,6 +138,7 @@ VOTER_APPOINT: Final = Call(
     timeout_s=5.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(Administers("change the voters"), scope="The root key must have signed the proposal"),
 )
 VOTER_CHANGE: Final = Call(
     "voter_change",
@@ -139,6 +148,7 @@ VOTER_CHANGE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("change the voters")),
 )
 VOTER_READY: Final = Call(
     "voter_ready",
@@ -148,6 +158,7 @@ VOTER_READY: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Voter()),
 )
 VOTER_SIGN: Final = Call(
     "voter_sign",
@@ -157,6 +168,7 @@ VOTER_SIGN: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Voter()),
 )
 VOTER_GRACE: Final = Call(
     "voter_grace",
@@ -166,8 +178,16 @@ VOTER_GRACE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Administers("set the grace period")),
 )
 #: The voter accepts Raft messages on the secure channel that this request has set up.
 RAFT_CHANNEL: Final = Call(
-    "raft_channel", Empty, Empty, answered_by="voter", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "raft_channel",
+    Empty,
+    Empty,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(Voter()),
 )

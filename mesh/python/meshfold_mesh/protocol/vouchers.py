@@ -6,6 +6,9 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.access import Access, Carries, Derived, OnRoutes, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 from meshfold_mesh.protocol.producer_groups import GROUPS_MAX
 
@@ -75,6 +78,10 @@ SITE_VOUCH: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(
+        Carries(Derived("`route`", lambda vouch: [Address.parse(vouch.route).text])),
+        scope="Only for a site to which the rules send the route",
+    ),
 )
 SITE_OPEN: Final = Call(
     "site_open",
@@ -84,4 +91,9 @@ SITE_OPEN: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        OnRoutes(Action.META_READ, "mirror"),
+        When("payloads", OnRoutes(Action.PAYLOAD_OPEN, "mirror")),
+        scope="A link node is denied",
+    ),
 )

@@ -15,8 +15,10 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.access import StoredObject
 from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.records import Query, ResponseMessage
+from meshfold_mesh.rpc.access_checks import AccessChecks
 from meshfold_mesh.rpc.request_listener import RequestListener
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_security import Identity
@@ -33,9 +35,13 @@ class Handlers(Protocol):
     """Where handlers of queries are registered."""
 
     def serve(
-        self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
+        self,
+        call: Call[RequestT, ResponseT],
+        handler: Callable[[Identity, RequestT], Awaitable[ResponseT]],
+        *,
+        lookup: Callable[[RequestT], Awaitable[StoredObject]] | None = None,
     ) -> None:
-        """Handle a call with `handler(sender, request)` from now on."""
+        """Handle a call with `handler(sender, request)` from now on. See `Responder.serve`."""
         ...
 
 
@@ -60,6 +66,7 @@ class Responder:
         self._connection = connection
         self._refusals = refusals
         self._served: dict[str, _Served] = {}
+        self._checks = AccessChecks(me, trust)
         self._slots = FairSemaphore(RUNNING_MAX, RUNNING_PER_MEMBER_MAX)
         self._request_work = RequestWork(me, trust)
         self._listener = RequestListener(
@@ -80,13 +87,32 @@ class Responder:
         return served is not None and served.call.has_own_limits
 
     def serve(
-        self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
+        self,
+        call: Call[RequestT, ResponseT],
+        handler: Callable[[Identity, RequestT], Awaitable[ResponseT]],
+        *,
+        lookup: Callable[[RequestT], Awaitable[StoredObject]] | None = None,
+        prepare: Callable[[Identity, RequestT], Awaitable[None]] | None = None,
     ) -> None:
         """Handle a call with `handler(sender, request)` from now on.
 
-        A `MeshfoldError` from the handler is raised again at the sender.
+        The handler gets only requests that `call.access` allows. A `MeshfoldError` from it is raised again at
+        the sender.
+
+        :param lookup: finds the stored object that the rules are about
+        :param prepare: runs before the rules are checked, to bring up to date what they depend on
+        :raises TypeError: if `lookup` is missing although the rules need it, or the reverse
         """
-        self._served[call.name] = _Served(call, handler)
+        if call.access.needs_lookup != (lookup is not None):
+            raise TypeError(f"`{call.name}` takes a lookup exactly if its access is about a stored object")
+
+        async def check_and_handle(sender: Identity, request: RequestT) -> ResponseT:
+            if prepare is not None:
+                await prepare(sender, request)
+            await self._checks.require(call.access, sender, request, lookup)
+            return await handler(sender, request)
+
+        self._served[call.name] = _Served(call, check_and_handle)
 
     async def answer_self(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Handle a request from this node itself, without the broker.

@@ -141,7 +141,6 @@ class SiteQueries:
 
     async def _why(self, sender: Identity, asked: LineageQuery) -> Cause:
         """Handle `SITE_WHY`: return the causes of an event as another site knows them."""
-        require_action(self._book, sender, Action.META_READ, "ask another site")
         return filter_causes(await self._causes(asked, is_passed_on=False), partial(self._may_read, sender))
 
     async def _causes(self, asked: LineageQuery, *, is_passed_on: bool) -> Cause:

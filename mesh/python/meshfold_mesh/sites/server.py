@@ -14,7 +14,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.registry import Action
-from meshfold_mesh.member.authorization import administers, holds_action, require_action
+from meshfold_mesh.member.authorization import administers, holds_action
 from meshfold_mesh.protocol.link_report import LinkReport, LinkSummary
 from meshfold_mesh.protocol.links import LINK_PLAN, LINK_SHOW, LinkPlan, LinkPlanQuery, SiteQuery
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION
@@ -135,7 +135,6 @@ class LinkServer:
         return self._fleet.summaries(sender, with_reasons=sees_all)
 
     async def _show(self, sender: Identity, query: SiteQuery) -> LinkReport:
-        require_action(self._parts.trust.book, sender, Action.META_READ, "see a link")
         link = self._fleet.links.get(query.site)
         if link is None:
             what = f"{self._parts.me.name} runs no link to {query.site}"

@@ -13,8 +13,6 @@ from meshfold_consensus.elections import Elections
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, NoQuorum, NotLeader, WiringError
-from meshfold_core.model.registry import Action
-from meshfold_mesh.member.authorization import require_action, require_admin
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.voter_state import VoterState
@@ -23,6 +21,7 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.access import StoredObject
 from meshfold_mesh.protocol.call import NOTHING, Call, Empty, RequestT, ResponseT
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_mesh.protocol.replicas import member_of
@@ -74,12 +73,12 @@ class Control:
         self.log = log
         self.policy_store = policy_store
         self.members = MemberRegistry(trust.known_voters, log, lambda: policy_store.record.revoked)
-        self.log_handlers = LogHandlers(trust, responder, log, me.budgets)
+        self.log_handlers = LogHandlers(responder, log, me.budgets)
         elections = Elections(
             log, me.clock.physical, has_leader_lease=log.has_leader_lease, owner_of=member_of
         )
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
-        RosterHandlers(me.clock, trust.book, responder, elections, me.budgets)
+        RosterHandlers(me.clock, responder, elections, me.budgets)
         self.authority = authority
         self.enrol_keys = EnrolKeys(authority.issuer, policy_store.tree.store, log)
         self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
@@ -247,18 +246,12 @@ class Control:
 
     async def raft_channel(self, sender: Identity, request: Empty) -> Empty:
         """Handle `raft_channel`: accept Raft messages on the channel that the query has set up."""
-        self._trust.require_voter(sender)
         return NOTHING
 
     async def group_leader(self, sender: Identity, request: GroupName) -> GroupRow:
-        """Handle `group_leader`: who leads the control log, or an election.
-
-        :raises GrantDenied: if the sender holds no grant
-        """
+        """Handle `group_leader`: who leads the control log, or an election."""
         if request.name != GROUP:
             return election_row(request.name, await self._elections.current(sender, request))
-        if not self._trust.book.grants_of(sender.tag):
-            require_action(self._trust.book, sender, Action.META_READ, "see who leads")
         # Only the leader can read the log, so the read proves that this voter still leads.
         await self.log.get("policy")
         return msgspec.convert(self.status(), GroupRow)
@@ -268,13 +261,11 @@ class Control:
 
         Return the former leader.
 
-        :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
         :raises WiringError: for the control log if it has one voter
         :raises NoQuorum: if no other voter took over in time
         """
         if request.name != GROUP:
-            return election_row(request.name, await self._elections.step_down(sender, request.name))
-        require_admin(self._trust.book, sender, "make a voter step down")
+            return election_row(request.name, await self._elections.step_down(request.name))
         if len(self._trust.voters) > 1:
             before = msgspec.convert(self.status(), GroupRow)
             await self._hand_over()
@@ -323,13 +314,15 @@ class LeaderHandlers:
         self._control = control
 
     def serve(
-        self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
+        self,
+        call: Call[RequestT, ResponseT],
+        handler: Callable[[Identity, RequestT], Awaitable[ResponseT]],
+        *,
+        lookup: Callable[[RequestT], Awaitable[StoredObject]] | None = None,
     ) -> None:
         """Handle a call with `handler(sender, request)` from now on."""
+        self._responder.serve(call, handler, lookup=lookup, prepare=self._lead)
 
-        async def lead_and_answer(sender: Identity, request: RequestT) -> ResponseT:
-            await self._control.policy_store.lead()
-            self._control.dormancy.require_awake(sender)
-            return await handler(sender, request)
-
-        self._responder.serve(call, lead_and_answer)
+    async def _lead(self, sender: Identity, request: object) -> None:
+        await self._control.policy_store.lead()
+        self._control.dormancy.require_awake(sender)

@@ -58,9 +58,6 @@ class EarlierKeyHandlers:
         wanted = (
             {"m": Action.META_READ, "d": Action.PAYLOAD_OPEN} if request.payloads else {"m": Action.META_READ}
         )
-        if not self._book.probe(sender.tag, Action.OWN, address).allowed:
-            for action in wanted.values():
-                self._book.require(sender.tag, action, address)
         store = self._control.policy_store
         if all(request.epochs > vector for _, vector in store.record.epochs.timeline(address.tokens)):
             return EarlierKey("unknown")

@@ -1,18 +1,9 @@
-"""Serves the queries about elections.
-
-A candidate needs a grant with LEAD that names the election. Any grant allows a node to see who leads.
-KEY_ADMIN on the election allows a node to make the leader step down. The elections `consumers/NAME/TASK`
-require that consumer's grant instead of LEAD.
-"""
+"""Serves the queries about elections."""
 
 from __future__ import annotations
 
-from meshfold_consensus import Busy, Leadership, LeaseHolder, check_lease, election_address
+from meshfold_consensus import Busy, Leadership, LeaseHolder, check_lease
 from meshfold_consensus.elections import Elections
-from meshfold_core.errors import WiringError
-from meshfold_core.model.registry import Action
-from meshfold_mesh.member.authorization import require_action, require_admin
-from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
@@ -30,7 +21,6 @@ from meshfold_mesh.protocol.elections import (
     ResignResponse,
     WonLease,
 )
-from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity, NodeKeys
 from meshfold_security.leadership import sign_leadership
@@ -53,33 +43,14 @@ class ElectionHandlers:
         self._context = context
         self._keys = keys
         self._trust = trust
-        self._book = trust.book
         self._elections = elections
         responder.serve(ELECTION_CAMPAIGN, self.campaign)
         responder.serve(ELECTION_KEEP, self.keep_alive)
         responder.serve(ELECTION_RESIGN, self.resign)
         responder.serve(ELECTION_CURRENT, self.current)
 
-    def _require_lead(self, sender: Identity, name: str) -> None:
-        """Check that the sender may lead the election.
-
-        :raises GrantDenied: if it may not
-        :raises WiringError: if the name is invalid, or that of the voters' own group
-        """
-        if name == GROUP:
-            raise WiringError(
-                f"{GROUP} is the group of the voters, and not an election",
-                fix="choose another name",
-                item="election",
-            )
-        if (task := TaskName.of_election(name)) is not None:
-            require_consumer_grant(self._book, sender, task.consumer, Action.OWN)
-        else:
-            self._book.require(sender.tag, Action.LEAD, election_address(name), name)
-
     async def campaign(self, sender: Identity, request: Campaign) -> CampaignResult:
         """Handle `election_campaign`: return a token with the times of its lease, or when to retry."""
-        self._require_lead(sender, request.name)
         holder = LeaseHolder(
             sender.tag.hex(), sender.name, request.claim, int(check_lease(request.lease_s) * 1000)
         )
@@ -93,11 +64,7 @@ class ElectionHandlers:
         )
 
     async def keep_alive(self, sender: Identity, request: HeldLease) -> Empty:
-        """Handle `election_keep`: extend a lease.
-
-        The grant is checked again, because it may have been revoked.
-        """
-        self._require_lead(sender, request.name)
+        """Handle `election_keep`: extend a lease."""
         if request.signer and request.signer not in self._trust.known_voters.replicas:
             # No node accepts a token from a removed voter. End the lease, so that the next one has a valid
             # token.
@@ -111,16 +78,10 @@ class ElectionHandlers:
 
     async def current(self, sender: Identity, request: GroupName) -> Leader:
         """Handle `election_current`: who leads."""
-        self._require_any_grant(sender)
         return _leader(await self._elections.current(request.name))
 
-    def _require_any_grant(self, sender: Identity) -> None:
-        if not self._book.grants_of(sender.tag):
-            require_action(self._book, sender, Action.META_READ, "see who leads")
-
-    async def step_down(self, sender: Identity, name: str) -> Leader:
+    async def step_down(self, name: str) -> Leader:
         """Make the leader of an election step down. Return who that was."""
-        require_admin(self._book, sender, "make a leader step down", (election_address(name).text,))
         return _leader(await self._elections.step_down(name))
 
     async def groups(self) -> list[GroupRow]:

@@ -21,7 +21,6 @@ from meshfold_core.errors import (
 )
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
-from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
@@ -40,6 +39,7 @@ from meshfold_mesh.protocol.keys import (
     Rotation,
     Shredding,
     ShredKey,
+    rotated_path,
 )
 from meshfold_mesh.protocol.members import NODE_DECIDE, ChooseCopy, RejectedCopies
 from meshfold_mesh.protocol.policy import SignedChange
@@ -51,8 +51,6 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.policy.key_rotation import AGE_MS_MAX
 from meshfold_security import Identity, Opener
-from meshfold_security.capability import check_pattern
-from meshfold_security.key_tree import path_of
 from meshfold_security.policy_tracker import HEARTBEAT_MS
 
 __all__ = ("KeyHandlers",)
@@ -166,19 +164,8 @@ class KeyHandlers:
                 for path in self._store.plan.due(self._me.clock.mono_ms(), root_age_ms):
                     await self._store.rotate(path)
 
-    def _require_admin(self, sender: Identity, to: str, pattern: str = ">") -> None:
-        require_admin(self._trust.book, sender, to, (pattern,))
-
-    @staticmethod
-    def _path(text: str) -> tuple[str, ...]:
-        if text.endswith(">"):
-            check_pattern(text)
-            return path_of(text)
-        return parse_address(text).tokens
-
     async def listing(self, sender: Identity, request: Empty) -> EpochList:
         """Handle `key_ls`: list the key tree's epochs, including former ones of shreddable routes."""
-        self._require_admin(sender, "list key epochs")
         record = self._store.record
         rows = [
             EpochRow(
@@ -197,10 +184,7 @@ class KeyHandlers:
 
     async def rotate(self, sender: Identity, request: RotateKey) -> SignedChange[Rotation]:
         """Handle `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""
-        path = self._path(request.route)
-        self._require_admin(
-            sender, "rotate keys", ".".join((*path, ">") if request.route.endswith(">") else path)
-        )
+        path = rotated_path(request)
         before = self._store.packets
         record = await self._store.rotate(path)
         last = record.epochs.rotations[-1]
@@ -212,7 +196,6 @@ class KeyHandlers:
     async def declare(self, sender: Identity, request: DeclareShreddable) -> Empty:
         """Handle `key_declare`: the owner of a route makes it shreddable."""
         address = parse_address(request.route)
-        self._trust.book.require(sender.tag, Action.OWN, address)
         await self._store.declare_shreddable(address)
         return NOTHING
 
@@ -225,7 +208,6 @@ class KeyHandlers:
         """
         trust = self._trust
         address = parse_address(request.route)
-        self._require_admin(sender, "shred keys", address.text)
         record = await self._store.shred(address, request.epoch)
         name = f"{address.text} {request.epoch}"
         confirmed = [self._me.name] if await self._policy_sync.has_shredded(name) else []
@@ -260,7 +242,6 @@ class KeyHandlers:
 
     async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RejectedCopies]:
         """Handle `node_decide`: accept one incarnation of a node of which several copies were seen."""
-        self._require_admin(sender, "decide between two copies of a node")
         name = request.node
         identity = self._control.members.by_name(name)
         if identity is None:

@@ -16,15 +16,10 @@ from typing import Final
 
 from meshfold_consensus import Command, Op
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_consensus.storage_quota import APP_PREFIX, owner_of
-from meshfold_core.errors import GrantDenied, QueueFull, WiringError
-from meshfold_core.model.address import Address
+from meshfold_core.errors import QueueFull, WiringError
 from meshfold_core.model.arguments import check_size
-from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import Change, Versioned
-from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.budgets import Budgets
-from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.control_log import (
     LOG_GET,
@@ -64,11 +59,6 @@ SNAPSHOTS_MAX: Final = 64
 SNAPSHOTS_EACH_MAX: Final = 4
 
 
-def _address(owner: str) -> Address:
-    """The address that a grant names to allow access to the keys of an owner."""
-    return Address("state", "internal", owner, "control", "log", "state")
-
-
 @dataclass(frozen=True, slots=True)
 class _Snapshot:
     member: str
@@ -79,9 +69,8 @@ class _Snapshot:
 class LogHandlers:
     """Serves queries about the log of this voter."""
 
-    def __init__(self, trust: MeshTrust, responder: Responder, log: RaftLog, budgets: Budgets) -> None:
+    def __init__(self, responder: Responder, log: RaftLog, budgets: Budgets) -> None:
         self._log = log
-        self._book = trust.book
         self._watches = budgets.shared(WATCHES)
         #: by cursor
         self._snapshots: OrderedDict[str, _Snapshot] = OrderedDict()
@@ -91,50 +80,13 @@ class LogHandlers:
         responder.serve(LOG_SNAPSHOT, self.snapshot)
         responder.serve(LOG_USAGE, self.usage)
 
-    def _require(self, sender: Identity, key: str, action: Action) -> None:
-        """Check that the sender may perform the action on a key, or on all keys with that prefix.
-
-        :raises GrantDenied: if it may not
-        """
-        owner = owner_of(key)
-        if owner is None or key == f"{APP_PREFIX}{owner}":
-            if action == Action.OWN:
-                raise WiringError(
-                    f"{key[:60]!r} is not a key of an application",
-                    fix=f"begin it with {APP_PREFIX}OWNER/",
-                    item="key",
-                )
-            self._require_admin(sender, f"read keys beginning with {key[:60]!r}")
-            return
-        self._book.require(sender.tag, action, _address(owner))
-
-    def _may_delete(self, sender: Identity, key: str) -> bool:
-        """Whether the sender administers the keys of this owner."""
-        owner = owner_of(key)
-        return bool(owner) and self._book.probe(sender.tag, Action.KEY_ADMIN, _address(str(owner))).allowed
-
-    def _require_admin(self, sender: Identity, to: str) -> None:
-        if not administers(self._book, sender):
-            raise GrantDenied(
-                f"{sender.name} may not {to}: it holds no grant with KEY_ADMIN on >",
-                fix=f"a node may read and write its own keys, which begin with {APP_PREFIX}{sender.name}/",
-                principal=sender.name,
-                action="KEY_ADMIN",
-                route=">",
-            )
-
     async def usage(self, sender: Identity, request: Empty) -> LogUsage:
-        """Handle `log_usage`: bytes and number of the keys of each owner.
-
-        :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
-        """
-        self._require_admin(sender, "see who takes up how much of the control log")
+        """Handle `log_usage`: bytes and number of the keys of each owner."""
         owners = self._log.state.usage.owners()
         return LogUsage([OwnerUsage(owner, size, keys) for owner, (size, keys) in owners.items()])
 
     async def get(self, sender: Identity, request: LogKey) -> LogValue:
         """Handle `log_get`: the current value of a key."""
-        self._require(sender, request.key, Action.PAYLOAD_OPEN)
         saved = await self._log.get(request.key)
         return LogValue(b"", 0) if saved is None else LogValue(saved.value, saved.version)
 
@@ -144,8 +96,6 @@ class LogHandlers:
         if op is None:
             raise WiringError(f"no operation {request.op[:60]!r}", item="op")
         key = request.key
-        if not (op is Op.DELETE and self._may_delete(sender, key)):
-            self._require(sender, key, Action.OWN)
         check_size(
             "the value", len(request.value), VALUE_BYTES_MAX, "keep only control state in the log", key
         )
@@ -157,7 +107,6 @@ class LogHandlers:
 
         If there are none, wait for at most `HOLD_S_MAX`.
         """
-        self._require(sender, request.prefix, Action.PAYLOAD_OPEN)
         changes, upto = self._page(request.prefix, request.after)
         if not changes and self._watches.try_charge(sender.name):
             try:
@@ -184,7 +133,6 @@ class LogHandlers:
     async def snapshot(self, sender: Identity, request: ReadSnapshot) -> SnapshotPage:
         """Handle `log_snapshot`: return one page. All pages of a cursor show the state at the same index."""
         prefix = request.prefix
-        self._require(sender, prefix, Action.PAYLOAD_OPEN)
         if request.cursor:
             known = self._snapshots.pop(request.cursor, None)
             if known is None or known.member != member_of(sender.name):

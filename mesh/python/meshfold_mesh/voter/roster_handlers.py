@@ -10,10 +10,9 @@ from typing import Final, NamedTuple
 
 from meshfold_consensus.elections import Elections
 from meshfold_core.errors import QueueFull
-from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.budgets import Budgets
-from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.elections import (
     CONSUMER_ROSTER,
     CandidateReport,
@@ -22,7 +21,7 @@ from meshfold_mesh.protocol.elections import (
 from meshfold_mesh.protocol.limits import FAILOVER_CONSUMERS
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.rpc.responder import Responder
-from meshfold_security import GrantStore, Identity
+from meshfold_security import Identity
 
 __all__ = ("RosterHandlers",)
 
@@ -41,20 +40,17 @@ class RosterHandlers:
     def __init__(
         self,
         clock: HybridClock,
-        book: GrantStore,
         responder: Responder,
         elections: Elections,
         budgets: Budgets,
     ) -> None:
         self._clock = clock
-        self._book = book
         self._budget = budgets.create(FAILOVER_CONSUMERS)
         self._elections = elections
         self._rosters: dict[str, dict[str, _Entry]] = {}
         responder.serve(CONSUMER_ROSTER, self._handle)
 
     async def _handle(self, sender: Identity, request: CandidateReport) -> CandidateReports:
-        require_consumer_grant(self._book, sender, request.consumer, Action.OWN)
         # This raises on a voter that does not lead, so all candidates end up at the same one.
         await self._elections.current(TaskName(request.consumer, "main").election)
         now_ms = self._clock.mono_ms()

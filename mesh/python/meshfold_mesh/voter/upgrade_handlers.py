@@ -12,9 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError
-from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import FIRST_LEVEL, NEWEST_LEVEL, Codec
-from meshfold_mesh.member.authorization import require_action, require_admin
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -35,7 +33,6 @@ from meshfold_mesh.protocol.upgrades import (
 )
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.links.link_handlers import require_link_node
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.member_registry import LEVELS
 from meshfold_security import Identity
@@ -129,11 +126,9 @@ class UpgradeHandlers:
         )
 
     async def _show(self, sender: Identity, query: UpgradeQuery) -> UpgradeStatus:
-        require_action(self._trust.book, sender, Action.META_READ, "see the progress of an upgrade")
         return await self._status(query.newest)
 
     async def _finish(self, sender: Identity, request: FinishUpgrade) -> SignedChange[UpgradeStatus]:
-        require_admin(self._trust.book, sender, "finish an upgrade")
         store = self._control.policy_store
         status = await self._status(request.newest)
         if status.level < status.target:
@@ -156,7 +151,6 @@ class UpgradeHandlers:
         raise ConfigError(what + (f" and {more} more" if more > 0 else ""), fix=fix, item="upgrade")
 
     async def _record_site(self, sender: Identity, report: ReportSiteLevel) -> Empty:
-        require_link_node(self._trust.book, sender)
         if (site := self._links.site(report.site)) is not None:
             await self._save(_key_of(site), report.level)
         return NOTHING

@@ -22,7 +22,6 @@ from typing import Final
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
-from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.member.this_node import ThisNode
@@ -91,8 +90,8 @@ class VoterChanges:
         self._issuers = issuers
         self._changing = asyncio.Lock()
         responder.serve(VOTER_CHANGE, self.change)
-        responder.serve(VOTER_READY, self.ready)
-        responder.serve(VOTER_SIGN, self.sign)
+        responder.serve(VOTER_READY, self.ready, prepare=self._learn_voters)
+        responder.serve(VOTER_SIGN, self.sign, prepare=self._learn_voters)
         responder.serve(VOTER_GRACE, self.grace)
 
     async def change(self, sender: Identity, request: ChangeVoters) -> VoterProgress:
@@ -103,7 +102,6 @@ class VoterChanges:
         :raises FrameRejected: if the root key did not sign the proposal
         :raises ConfigError: if it changes more than one voter
         """
-        require_admin(self._trust.book, sender, "change the voters")
         await self.finish()
         await self._control.policy_store.lead()
         waiting = ""
@@ -222,10 +220,11 @@ class VoterChanges:
         await all_of(map(ask, voters))
         return answers
 
-    async def _follow(self, sender: Identity, request: LeaderIndex) -> None:
-        """Wait until this voter has applied the leader's log and has saved the learners."""
+    async def _learn_voters(self, sender: Identity, request: LeaderIndex) -> None:
         self._known.take(VoterState.decode(request.voter_state))
-        self._trust.require_voter(sender)
+
+    async def _follow(self, request: LeaderIndex) -> None:
+        """Wait until this voter has applied the leader's log and has saved the learners."""
         state = self._control.log.state
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(state.grown(request.index - 1), APPLY_S)
@@ -235,13 +234,13 @@ class VoterChanges:
 
     async def ready(self, sender: Identity, request: LeaderIndex) -> Empty:
         """Handle `voter_ready` when this voter has the log up to an index, and every key that it lists."""
-        await self._follow(sender, request)
+        await self._follow(request)
         await self._control.signing.catch_up()
         return NOTHING
 
     async def sign(self, sender: Identity, request: LeaderIndex) -> ListSignature:
         """Handle `voter_sign`: our signature of the list that our own log has as the next one."""
-        await self._follow(sender, request)
+        await self._follow(request)
         saved = self._control.log.state.values.get(NEXT_KEY)
         if saved is None:
             raise _not_yet("no change of the voters is decided")
@@ -254,7 +253,6 @@ class VoterChanges:
 
         :raises ConfigError: if the period is too short or too long
         """
-        require_admin(self._trust.book, sender, "set the grace period")
         store = self._control.policy_store
         grace_ms = check_grace(request.seconds)
         record = await store.change(lambda old: replace(old, grace_ms=grace_ms))

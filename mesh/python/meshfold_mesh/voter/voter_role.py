@@ -7,10 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError
-from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import LogStatus
 from meshfold_core.ports.transport import TransportEvent
-from meshfold_mesh.member.authorization import require_action, require_admin
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.protocol.call import NOTHING, Empty
@@ -203,8 +201,6 @@ class VoterRole:
 
     async def state(self, sender: Identity, request: Empty) -> VoterStatus:
         """Handle `voter_state`: this node's issuer, if it has one, and how far its control log is."""
-        if not self._trust.book.grants_of(sender.tag):
-            require_action(self._trust.book, sender, Action.META_READ, "see the voters")
         control = self.control
         complete = (self._authority_dir / "root.sealed").exists()
         return VoterStatus(
@@ -223,7 +219,6 @@ class VoterRole:
             learner already
         """
         known = self._trust.known_voters
-        require_admin(self._trust.book, sender, "change the voters")
         known.take(VoterState.decode(request.voter_state))
         proposal = VoterList.parse(request.proposal)
         proposal.verify(self._trust.directory.trust)

@@ -259,11 +259,12 @@ class VoterServices:
         from meshfold_mesh.voter.links.site_handlers import SiteHandlers
         from meshfold_mesh.voter.links.statement_handlers import StatementHandlers
 
-        parts = (self._parts.me.clock, self._parts.trust.book, self._parts.diagnostics.audit, self.control)
-        sites = SiteHandlers(*parts, self._parts.me.budgets, self._parts.trust.known_voters)
+        clock, trust, audit = self._parts.me.clock, self._parts.trust, self._parts.diagnostics.audit
+        sites = SiteHandlers(
+            clock, trust.book, audit, self.control, self._parts.me.budgets, trust.known_voters
+        )
         statements = StatementHandlers(
             clock=self._parts.me.clock,
-            book=self._parts.trust.book,
             sealing=self._parts.sealing,
             budgets=self._parts.me.budgets,
             control=self.control,
@@ -277,7 +278,7 @@ class VoterServices:
         leader.serve(links.LINK_REVOKED, sites.revoked)
         leader.serve(links.LINK_VOTERS, sites.voters)
         leader.serve(links.LINK_VOTERS_CHANGED, sites.voters_changed)
-        self._links = LinkHandlers(*parts)
+        self._links = LinkHandlers(clock, audit, self.control)
         leader.serve(links.LINK_INVITE, self._links.invite)
         leader.serve(links.LINK_WITHDRAW, self._links.withdraw)
         leader.serve(links.LINK_JOIN, self._links.join)

@@ -33,7 +33,6 @@ def answer_event_search(
 
     async def answer(sender: Identity, asked: FindEvents) -> FoundEvents:
         authorizer = GrantFilter(me, trust, sender)
-        authorizer.require_member()
         causes = Causes(asked.caused_by)
         wanted = EventFilter() if causes.ids else EventFilter.of(asked.route, asked.trace, asked.correlation)
         tasks = {graph.producer: name for name, graph in consumer_runtime.task_graphs().items()}

@@ -9,7 +9,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.member.authorization import administers, missing_grant, require_action
+from meshfold_mesh.member.authorization import administers, require_action
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_security import Identity
@@ -72,14 +72,6 @@ class GrantFilter:
         """
         if not self._own:
             require_action(self._book, self._sender, action, f"{action.name} here")
-
-    def require_member(self) -> None:
-        """Check that the sender holds at least one grant.
-
-        :raises GrantDenied: if it holds none
-        """
-        if not self._own and not self._book.grants_of(self._sender.tag):
-            raise missing_grant(self._sender, Action.META_READ, "", "query this mesh")
 
     def may_read(self, route: str) -> bool:
         """Return whether the sender may read the metadata of a route.

@@ -143,17 +143,13 @@ class Reporter:
         return truncated_report(await self.report(sender, asked))
 
     async def report(self, sender: Identity, asked: ReportQuery) -> Report:
-        """Return all that the sender may see.
-
-        :raises GrantDenied: if the sender holds no grant
-        """
+        """Return all that the sender may see."""
         me = self._me
         connection = self._connection
         diagnostics = self._diagnostics
         is_unfiltered = asked.unfiltered and sender.tag in self._trust.voters_by_tag
         viewer = me.identity if is_unfiltered else sender
         authorizer = GrantFilter(me, self._trust, viewer)
-        authorizer.require_member()
         sums = await self._sums_for(viewer, authorizer)
         voter = await self._voter_report(sender, authorizer, asked)
         waiting = await self._consumer_runtime.waiting.problems(self._consumer_runtime.graphs())

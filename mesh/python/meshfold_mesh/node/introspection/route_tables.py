@@ -78,12 +78,8 @@ class RouteTables:
         self._outboxes = outboxes
 
     async def page(self, sender: Identity, asked: RowsQuery) -> Rows:
-        """Handle the query `ROWS`.
-
-        :raises GrantDenied: if the sender holds no grant
-        """
+        """Handle the query `ROWS`."""
         authorizer = GrantFilter(self._me, self._trust, sender)
-        authorizer.require_member()
         parts: list[Rows] = []
         size_bytes = 0
         async for route, rows in self._by_route(authorizer, asked):

@@ -8,10 +8,8 @@ from typing import Any
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import WiringError
-from meshfold_core.model.registry import Action
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.live.factory import BridgeFactory
-from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.processing.call_server import CallServer
@@ -79,7 +77,4 @@ class Calls:
         """Handle the request `invoke`. It raises the errors of `CallServer.answer`."""
         if self._serves(invocation.address):
             return await self._servers[invocation.address].answer(caller, invocation)
-        if not self._me.is_ours(caller):
-            # A node without permission to make the call must not learn whether it is served.
-            self._trust.book.require(caller.tag, Action.WRITE_REQUEST, parse_address(invocation.address))
         return InvocationOutcome("not_served", self._me.clock.now_ms())

@@ -22,17 +22,12 @@ from meshfold_core.errors import (
     WiringError,
 )
 from meshfold_core.model.registry import Action
-from meshfold_mesh.member.authorization import (
-    administers,
-    holds_action,
-    patterns_of,
-    require_action,
-    require_admin,
-)
+from meshfold_mesh.member.authorization import administers, holds_action
 from meshfold_mesh.member.enrolment.local_enrolment import closed_counterpart
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import GRANTS_SHOWN_MAX, MeshTrust
+from meshfold_mesh.protocol.access import StoredObject
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.credentials import (
     CHALLENGE,
@@ -64,6 +59,7 @@ from meshfold_mesh.protocol.grants import (
     LinkCapability,
     RevokeGrant,
     ShowGrant,
+    patterns_of,
 )
 from meshfold_mesh.protocol.members import MEMBER, MemberIdentity, MemberName
 from meshfold_mesh.protocol.policy import SignedChange
@@ -128,7 +124,7 @@ class GrantHandlers:
         handlers.serve(GRANT_LIST, self.listing)
         handlers.serve(GRANT_SHOW, self.show)
         handlers.serve(GRANT_ISSUE, self.issue)
-        handlers.serve(GRANT_REVOKE, self.revoke)
+        handlers.serve(GRANT_REVOKE, self.revoke, lookup=self._lookup)
         handlers.serve(MEMBER, self.member)
 
     # -- members and their keys --
@@ -228,8 +224,6 @@ class GrantHandlers:
         :raises GrantDenied: if one of the two holds no valid grant
         """
         trust = self._trust
-        if not self._book.grants_of(sender.tag):
-            raise self._no_grant(sender, [], "")
         member = trust.directory.admit(request.identity)
         if request.wrap:
             trust.directory.take_wrap(member.tag, request.wrap)
@@ -285,7 +279,6 @@ class GrantHandlers:
 
     async def member(self, sender: Identity, request: MemberName) -> MemberIdentity:
         """Handle `member`: the identity of the member with a name; empty if there is none."""
-        require_action(self._book, sender, Action.KEY_ADMIN, "change grants")
         identity = self._members.by_name(request.name)
         return MemberIdentity(b"" if identity is None else identity.raw)
 
@@ -337,7 +330,6 @@ class GrantHandlers:
     async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:
         """Handle `grant_issue`: write a grant that the issuer signed, and notify its holder."""
         grant = Grant.parse(request.grant)
-        require_admin(self._book, sender, "change grants", patterns_of(grant))
         self._book.add(grant, self._me.clock.now_ms())
         if request.fresh:
             for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
@@ -387,11 +379,14 @@ class GrantHandlers:
         since_ms, epochs = self._store.record.epochs.timeline(path_of(pattern))[-1]
         return KeyAccess(pattern, since_ms, list(epochs))
 
+    async def _lookup(self, request: RevokeGrant) -> StoredObject:
+        saved = await self._log.get(f"{GRANTS}{request.id}")
+        return StoredObject(() if saved is None else patterns_of(Grant.parse(saved.value)))
+
     async def revoke(self, sender: Identity, request: RevokeGrant) -> SignedChange[GrantRevocation]:
         """Handle `grant_revoke`: revoke a grant and its renewals. The policy epoch rises."""
         saved = await self._log.get(f"{GRANTS}{request.id}")
         if saved is None:
-            require_action(self._book, sender, Action.KEY_ADMIN, "change grants")
             raise GrantDenied(
                 f"no grant {request.id[:16]} is known",
                 fix="`meshfold grant ls` lists them",
@@ -400,7 +395,6 @@ class GrantHandlers:
                 principal="",
             )
         grant = Grant.parse(saved.value)
-        require_admin(self._book, sender, "change grants", patterns_of(grant))
         if _source(logged_renewal_policy(self._log, grant)) == "rules":
             raise ConfigError(
                 f"the rules give this grant to {self._name_of(grant.subject_pub)},"

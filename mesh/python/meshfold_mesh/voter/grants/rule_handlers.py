@@ -18,7 +18,6 @@ from msgspec import structs
 from meshfold_core.errors import ConfigError, FrameRejected, VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.member.signed_files import verify_files, with_signatures
 from meshfold_mesh.protocol.call import NOTHING
@@ -87,7 +86,6 @@ class RuleHandlers:
 
         :raises ConfigError: if that is not kept
         """
-        require_admin(self._book, sender, "see the rules")
         newest = self._rules.revision
         revision = newest if request.revision is None else self._rules.find(request.revision)
         if revision is None:
@@ -100,7 +98,6 @@ class RuleHandlers:
 
     async def plan(self, sender: Identity, request: RulesText) -> RulesPlan:
         """Handle `rules_plan`: what applying a text would change. Raises the same errors as `parse_rules`."""
-        require_admin(self._book, sender, "plan rules")
         async with self._deciding:
             plan = await self._plan(sender, parse_rules(request.text), request.files)
             if plan.differs:
@@ -116,7 +113,6 @@ class RuleHandlers:
         :raises VersionConflict: if the text was planned, and the mesh has changed since
         :raises FrameRejected: if the signature of the gateway files is not valid
         """
-        require_admin(self._book, sender, "apply rules")
         async with self._deciding:
             rules = parse_rules(request.text)
             closed = rules.closed or self._rules.revision.closed

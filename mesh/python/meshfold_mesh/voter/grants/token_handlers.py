@@ -10,7 +10,6 @@ from typing import Final
 from meshfold_core.errors import ConfigError, TooLarge
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.tokens import (
     TOKEN_CREATE,
@@ -77,7 +76,6 @@ class TokenHandlers:
         return roles | {"": _OPEN_ROLE} if self._rules.is_open else roles
 
     async def _create(self, sender: Identity, request: CreateToken) -> TokenInfo:
-        require_admin(self._book, sender, "create tokens")
         if request.role not in self._roles():
             raise ConfigError(
                 f"the rules have no role {request.role}"
@@ -108,7 +106,6 @@ class TokenHandlers:
                 await self._log.delete(PREFIX + digest)
 
     async def _revoke(self, sender: Identity, request: RevokeToken) -> TokenInfo:
-        require_admin(self._book, sender, "revoke tokens")
         for digest, token in self._tokens().items():
             if token.name == request.name:
                 await self._log.delete(PREFIX + digest)
@@ -118,7 +115,6 @@ class TokenHandlers:
         )
 
     async def _list(self, sender: Identity, request: Empty) -> TokenList:
-        require_admin(self._book, sender, "list tokens")
         return TokenList(sorted(self._tokens().values(), key=lambda token: token.name))
 
     async def _table(self, sender: Identity, request: TokenTableQuery) -> TokenTable:

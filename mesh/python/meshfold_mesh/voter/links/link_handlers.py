@@ -9,13 +9,10 @@ from typing import Final
 
 from msgspec import structs
 
-from meshfold_consensus.token import election_address
-from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied
+from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_core.model.address import check_site
-from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.audit_log import AuditLog
-from meshfold_mesh.member.authorization import require_action, require_admin
 from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.link_table import LinkTable, for_site
 from meshfold_mesh.protocol.link_token import SiteIntroduction, SiteToken
@@ -41,12 +38,12 @@ from meshfold_mesh.voter.policy.enrol_keys import FIRST_ID
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.state.link_registry import IssuedToken, LinkRegistry
 from meshfold_mesh.voter.store.retirements import GRACE_MS
-from meshfold_security import GrantStore, Identity, Issuer
+from meshfold_security import Identity, Issuer
 from meshfold_security.key_tree import path_of
 from meshfold_security.link_keys import check_endorsement, endorse, link_seed, token_secret
 from meshfold_security.tunnel import Card, LinkKey, read_application, write_application
 
-__all__ = ("LinkHandlers", "require_link_node")
+__all__ = ("LinkHandlers",)
 
 #: The maximum valid tokens, and the maximum earlier meshes that are remembered for one name.
 TOKENS_MAX: Final = 1024
@@ -56,22 +53,6 @@ LISTED_MAX: Final = 12
 #: Another mesh takes the name of a removed site only after this time, in which the voters end the origins of
 #: that site. Otherwise windows would wait for them.
 SUCCESSOR_MS: Final = GRACE_MS + 3000
-
-
-def require_link_node(book: GrantStore, sender: Identity) -> None:
-    """Check that a node may run the links.
-
-    :raises GrantDenied: if it may not
-    """
-    if not sender.name.startswith(LINK_PREFIX):
-        raise GrantDenied(
-            f"{sender.name} may not run the links",
-            fix=f"use a node whose name begins with {LINK_PREFIX}",
-            principal=sender.name,
-            action="LEAD",
-            route="",
-        )
-    book.require(sender.tag, Action.LEAD, election_address(LINKS_ELECTION))
 
 
 def _row(site: LinkedSite) -> SiteRow:
@@ -98,9 +79,8 @@ def _voters_pub(name: str, card: Card, endorsement: bytes) -> bytes:
 class LinkHandlers:
     """Serves the calls about links and their sites. All handlers raise the control log's errors."""
 
-    def __init__(self, clock: HybridClock, book: GrantStore, audit: AuditLog, control: Control) -> None:
+    def __init__(self, clock: HybridClock, audit: AuditLog, control: Control) -> None:
         self._clock = clock
-        self._book = book
         self._audit = audit
         self._control = control
         self._enrol_keys = control.enrol_keys
@@ -129,7 +109,6 @@ class LinkHandlers:
         :raises ConfigError: if the rules have no such link or name no relay for it, or there are too many
             tokens
         """
-        require_admin(self._book, sender, "invite a site")
         table = self._table(request.link)
         if not table.relay:
             fix = f'add relay = "nats://HOST:PORT" to [links.{table.name}]'
@@ -159,7 +138,6 @@ class LinkHandlers:
 
     async def withdraw(self, sender: Identity, request: WithdrawTokens) -> WithdrawnTokens:
         """Handle `link_withdraw`."""
-        require_admin(self._book, sender, "withdraw the tokens of a link")
         async with self._changing:
             tokens = {
                 key: token for key, token in self._registry.tokens().items() if token.link == request.link
@@ -176,7 +154,6 @@ class LinkHandlers:
         :raises ConfigError: if the token is invalid or was issued by this mesh, the rules have no link for
             its site, or that name is taken
         """
-        require_admin(self._book, sender, "join another site")
         token = SiteToken.parse(request.token.strip())
         key_id = self._enrol_keys.current_id
         issuer = self._enrol_keys.issuer(key_id)
@@ -205,7 +182,6 @@ class LinkHandlers:
         :raises FrameRejected: if the message is not an application
         :raises ConfigError: if its token or its name does not admit it
         """
-        require_link_node(self._book, sender)
         table = self._table(request.link)
         issuer = self._enrol_keys.issuer(request.key_id)
         application = read_application(LinkKey(link_seed(issuer, table.name)), request.message)
@@ -297,7 +273,6 @@ class LinkHandlers:
 
         :raises ConfigError: if there is no such site
         """
-        require_admin(self._book, sender, "remove a site")
         async with self._changing:
             site = self._registry.site(request.site)
             if site is None:
@@ -323,7 +298,6 @@ class LinkHandlers:
 
     async def sites(self, sender: Identity, request: Empty) -> SiteList:
         """Handle `link_sites`."""
-        require_action(self._book, sender, Action.META_READ, "see the other sites")
         fingerprint = self._control.authority.issuer.trust.fingerprint
         return SiteList(list(map(_row, self._linked())), fingerprint, await self.runner())
 
@@ -378,7 +352,6 @@ class LinkHandlers:
 
     async def plan(self, sender: Identity, request: LinkPlanQuery) -> LinkPlan:
         """Handle `link_plan`."""
-        require_link_node(self._book, sender)
         control = self._control
         now_ms = self._clock.now_ms()
         keys = self._enrol_keys

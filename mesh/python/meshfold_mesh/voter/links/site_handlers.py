@@ -17,7 +17,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.budgets import Budgets
-from meshfold_mesh.member.enrolment.link_grants import carries, selects
+from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.latest_routes import has_snapshots
@@ -29,7 +29,6 @@ from meshfold_mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VoucherKeys, VouchRequest, VouchResponse
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.links.link_handlers import require_link_node
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
@@ -101,10 +100,9 @@ class SiteHandlers:
         return self._control.rules.current.sent_to(site.name, site.link)
 
     def _recipient(self, sender: Identity, address: Address, name: str) -> LinkedSite:
-        """Return a site that the sender may carry a route to."""
+        """Return a site to which the rules send a route."""
         site = self._registry.site(name)
-        may_carry = carries(self._book.grants_of(sender.tag), address.text)
-        if site is not None and may_carry and selects(self._leaving(site), address.text):
+        if site is not None and selects(self._leaving(site), address.text):
             return site
         raise GrantDenied(
             f"{sender.name} may not carry {address.short} to that site",
@@ -162,8 +160,6 @@ class SiteHandlers:
         wanted = {"m": Action.META_READ}
         if query.payloads:
             wanted["d"] = Action.PAYLOAD_OPEN
-        for action in wanted.values():
-            self._book.require(sender.tag, action, mirror)
         if sender.name.startswith(LINK_PREFIX):
             what = f"{sender.name} is the end of a link, and gets no keys of other sites"
             raise GrantDenied(
@@ -221,7 +217,6 @@ class SiteHandlers:
 
     async def revocations(self, sender: Identity, query: SiteQuery) -> SignedRevocations:
         """Handle `link_revocations`: the former producers of the routes that a site gets."""
-        require_link_node(self._book, sender)
         leaving = self._leaving(self._registry.site(query.site))
         epochs = self._control.policy_store.record.epochs
         former: list[FormerProducer] = []
@@ -254,7 +249,6 @@ class SiteHandlers:
 
         :raises FrameRejected: if that site has not signed the statement
         """
-        require_link_node(self._book, sender)
         said = Revocations.check(query.statement)
         site = self._registry.site(query.site)
         if site is None or said.fingerprint != site.card.fingerprint:
@@ -280,7 +274,6 @@ class SiteHandlers:
 
         :raises NoQuorum: during a change, because the enrol key may not have been replaced yet
         """
-        require_link_node(self._book, sender)
         values = self._control.log.state.values
         if NEXT_KEY in values:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
@@ -297,7 +290,6 @@ class SiteHandlers:
         :raises FrameRejected: if that site has not signed the statement
         :raises WouldBlock: if its voters change too often
         """
-        require_link_node(self._book, sender)
         site = self._registry.site(query.site)
         if site is None:
             raise FrameRejected("cluster", "the voter list is from another mesh")

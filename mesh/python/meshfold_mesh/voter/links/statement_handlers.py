@@ -10,7 +10,6 @@ from collections.abc import Callable
 
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
-from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.log.entry import EntryHeader, is_statement
 from meshfold_mesh.member.budgets import Budgets
@@ -26,10 +25,9 @@ from meshfold_mesh.protocol.route_statements import (
 )
 from meshfold_mesh.protocol.site_names import account_of, mirror_of
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.links.link_handlers import require_link_node
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.store import StoreHandlers
-from meshfold_security import GrantStore, Header, Identity
+from meshfold_security import Header, Identity
 from meshfold_security.voucher import Voucher
 
 __all__ = ("StatementHandlers",)
@@ -45,7 +43,6 @@ class StatementHandlers:
         self,
         *,
         clock: HybridClock,
-        book: GrantStore,
         sealing: Sealing,
         budgets: Budgets,
         control: Control,
@@ -53,7 +50,6 @@ class StatementHandlers:
         checked: Callable[[bytes, Address], Voucher],
     ) -> None:
         self._clock = clock
-        self._book = book
         self._sealing = sealing
         self._budget = budgets.create(SITE_STATEMENTS)
         self._registry = LinkRegistry(control.log)
@@ -67,11 +63,9 @@ class StatementHandlers:
         :raises WouldBlock: if the site sends too many
         :raises TooLarge: if its supersessions exceed its share
         """
-        require_link_node(self._book, sender)
         mirror = Address.parse(query.mirror)
         if mirror.site is None or mirror.placeholders:
             raise WiringError(f"{mirror.short} is not a route of another site", item=mirror.short)
-        self._book.require(sender.tag, Action.OWN, mirror)
         self._budget.charge(account_of(mirror.text, sender.name))
         try:
             statement, hlc = self._verified(query, mirror)

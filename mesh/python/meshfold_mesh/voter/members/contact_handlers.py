@@ -17,7 +17,7 @@ from msgspec.json import encode
 from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.live.bridges import Bridges
-from meshfold_mesh.member.authorization import grants_about, require_action
+from meshfold_mesh.member.authorization import grants_about, missing_grant
 from meshfold_mesh.member.directory import HEARTBEAT_S
 from meshfold_mesh.member.member_list import ListedMember
 from meshfold_mesh.member.pattern_uses import PATTERNS_MAX, is_pattern, uses_among
@@ -166,24 +166,18 @@ class ContactHandlers:
         )
 
     async def alive(self, sender: Identity, request: MemberListVersion) -> MemberChanges:
-        """Handle `alive`: the changes since a version of the member list.
-
-        :raises GrantDenied: if the sender holds no grant
-        """
-        self._require_grant(sender)
+        """Handle `alive`: the changes since a version of the member list."""
         await self._warm_up()
         if request.wait and not self._clock_check.problem():
             await self._publisher.changed(sender.name, request.list_id, request.version)
-            self._require_grant(sender)
+            # It may have been retired while it waited.
+            if not (self._me.is_ours(sender) or self._trust.book.grants_of(sender.tag)):
+                raise missing_grant(sender, Action.META_READ, "", "see who is here")
         changes = self._publisher.changes(request.list_id, request.version)
         return MemberChanges(changes, wrong_clock=bool(self._clock_check.problem()))
 
     async def find(self, sender: Identity, request: FindMember) -> FoundMember:
-        """Handle `find_member`: the member with a name, or the live one with an id.
-
-        :raises GrantDenied: if the sender holds no grant
-        """
-        self._require_grant(sender)
+        """Handle `find_member`: the member with a name, or the live one with an id."""
         member = self._find(request)
         if member is None:
             await self._warm_up()
@@ -193,11 +187,7 @@ class ContactHandlers:
         )
 
     async def find_route(self, sender: Identity, request: FindRoute) -> FoundRoute:
-        """Handle `find_route`. It reveals nothing about a route whose metadata the sender may not read.
-
-        :raises GrantDenied: if the sender holds no grant
-        """
-        self._require_grant(sender)
+        """Handle `find_route`. It reveals nothing about a route whose metadata the sender may not read."""
         directory = self._trust.directory
 
         def may_read(address: str) -> bool:
@@ -219,10 +209,6 @@ class ContactHandlers:
             shared += sorted(directory.shared_addresses(".".join((*parts[:at], "*", *parts[at + 1 :]))))
         near = (other for other in shared if sum(map(str.__ne__, parts, other.split("."))) == 1)
         return FoundRoute(False, list(filter(may_read, islice(near, SIMILAR_MAX))))
-
-    def _require_grant(self, sender: Identity) -> None:
-        if not self._me.is_ours(sender) and not self._trust.book.grants_of(sender.tag):
-            require_action(self._trust.book, sender, Action.META_READ, "see who is here")
 
     def _entries(self) -> dict[str, ListedMember]:
         offline_max_ms = self._dormancy.offline_max_ms

@@ -11,8 +11,7 @@ import asyncio
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError
-from meshfold_core.model.registry import Action
-from meshfold_mesh.member.authorization import administers, require_action, require_admin
+from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Empty
@@ -66,8 +65,6 @@ class MemberHandlers:
 
     async def members(self, sender: Identity, request: Empty) -> RecordedMembers:
         """Handle `members`: every member in the log, by name."""
-        if not self._trust.book.grants_of(sender.tag):
-            require_action(self._trust.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
         if administers(self._trust.book, sender):
             rows = [structs.replace(row, assigned_roles=self._roles_of(row.name)) for row in rows]
@@ -87,7 +84,6 @@ class MemberHandlers:
 
         :raises ConfigError: if no member matches, several do, or it is retired
         """
-        require_admin(self._trust.book, sender, "approve a member")
         identity = await self._find(request.node)
         if self._control.members.is_retired(identity.node_pub):
             raise ConfigError(
@@ -101,7 +97,6 @@ class MemberHandlers:
 
         :raises ConfigError: if no member matches, several do, or it is a voter
         """
-        require_admin(self._trust.book, sender, "retire a member")
         identity = await self._find(request.node)
         if identity.tag in self._trust.known_voters.replicas:
             raise ConfigError(
@@ -131,7 +126,6 @@ class MemberHandlers:
 
         :raises ConfigError: if no member matches, several do, or it is not retired
         """
-        require_admin(self._trust.book, sender, "remove a member")
         identity = await self._find(request.node)
         row = self._row(identity)
         if not row.retired:

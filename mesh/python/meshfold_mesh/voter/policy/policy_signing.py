@@ -82,7 +82,7 @@ class PolicySigning:
         self._signing = asyncio.Lock()
         self._fetching = asyncio.Lock()
         self._scope = scope
-        responder.serve(POLICY_SIGN, self.handle_sign)
+        responder.serve(POLICY_SIGN, self.handle_sign, prepare=self._learn_voters)
         responder.serve(VOTER_KEYS, self.handle_keys)
 
     def _others(self) -> list[Identity]:
@@ -194,22 +194,18 @@ class PolicySigning:
     # -- server side --
 
     async def handle_keys(self, sender: Identity, request: KeyNames) -> VoterKeys:
-        """Handle `voter_keys`: the keys with these names, as far as they are here.
-
-        :raises GrantDenied: if the sender is not a voter
-        """
-        self._trust.require_voter(sender)
+        """Handle `voter_keys`: the keys with these names, as far as they are here."""
         return VoterKeys(self._shared.give(request.names))
+
+    async def _learn_voters(self, sender: Identity, request: SignPolicy) -> None:
+        self._trust.known_voters.take(VoterState.decode(request.voter_state))
 
     async def handle_sign(self, sender: Identity, request: SignPolicy) -> PolicySignature:
         """Handle `policy_sign`: our signature, or the rank that we have signed already.
 
-        :raises GrantDenied: if the sender is not a voter
         :raises NotLeader: if it does not lead, as far as this voter knows
         :raises FrameRejected: if the record does not follow our log, or its keys cannot be fetched
         """
-        self._trust.known_voters.take(VoterState.decode(request.voter_state))
-        self._trust.require_voter(sender)
         if self._log.leader != raft_id(sender.tag):
             raise NotLeader(f"{sender.name} does not lead {GROUP}", group=GROUP, leader=None)
         record = PolicyRecord.parse(request.record)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from meshfold_core.errors import GrantDenied
-from meshfold_mesh.member.enrolment.link_grants import carried, selects
+from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.store_changes import CHANGES_MAX, DURABLE_CHANGES, ChangesQuery, StoreChanges
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
-from meshfold_security import GrantStore, Identity
+from meshfold_security import Identity
 
 __all__ = ("ChangeHandlers",)
 
@@ -16,21 +15,11 @@ __all__ = ("ChangeHandlers",)
 class ChangeHandlers:
     """Serves `durable_changes` on the leading voter."""
 
-    def __init__(self, book: GrantStore, handlers: Handlers, monitor: StreamMonitor) -> None:
-        self._book = book
+    def __init__(self, handlers: Handlers, monitor: StreamMonitor) -> None:
         self._monitor = monitor
         handlers.serve(DURABLE_CHANGES, self._changes)
 
     async def _changes(self, sender: Identity, query: ChangesQuery) -> StoreChanges:
-        granted = carried(self._book.grants_of(sender.tag))
-        if not granted or not all(selects(granted, pattern) for pattern in query.patterns):
-            raise GrantDenied(
-                f"{sender.name} may not carry these routes to another site",
-                fix="add them to `sends` of a link in rules.toml",
-                principal=sender.name,
-                action="REPLAY_READ",
-                route=">",
-            )
         ledger = await self._monitor.ledger()
         name = ledger.term, ledger.head.generation
         last = query.change if (query.term, query.generation) == name else 0

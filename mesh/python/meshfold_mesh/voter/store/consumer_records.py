@@ -22,18 +22,18 @@ from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.entry import ProducerId
 from meshfold_mesh.member.audit_log import AuditLog
-from meshfold_mesh.member.authorization import administers, require_action
+from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.consumer_names import (
     TaskName,
     allow_running,
     consumer_pattern,
     may_list_consumer,
     require_consumer_control,
-    require_consumer_grant,
 )
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.access import StoredObject
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
@@ -115,7 +115,6 @@ class ConsumerRecords:
     """Serves the queries about consumers on the leading voter.
 
     :param fingerprint: that of the mesh
-    :param require: returns the address of a route if a member may take an action on it, and raises otherwise
     :param store_statement: see `StreamMonitor.store_statement`
     """
 
@@ -129,7 +128,6 @@ class ConsumerRecords:
         log: RaftLog,
         rules: RulesLog,
         quotas: RecordQuotas,
-        require: Callable[[Identity, Action, str], Address],
         stored: StoredRoutes,
         catalog: StoreCatalog,
         supersessions: SupersessionRecords,
@@ -143,7 +141,6 @@ class ConsumerRecords:
         self._log = log
         self._rules = rules
         self._quotas = quotas
-        self._require = require
         self._stored = stored
         self._catalog = catalog
         self._supersessions = supersessions
@@ -155,9 +152,9 @@ class ConsumerRecords:
         handlers.serve(CONSUMER_TASKS, self._set_tasks)
         handlers.serve(CONSUMER_MOVE, self._move)
         handlers.serve(CONSUMER_LIST, self._list)
-        handlers.serve(CONSUMER_COMMAND, self._submit)
-        handlers.serve(CONSUMER_CANCEL, self._cancel)
-        handlers.serve(CONSUMER_UNREGISTER, self._unregister)
+        handlers.serve(CONSUMER_COMMAND, self._submit, lookup=self._lookup)
+        handlers.serve(CONSUMER_CANCEL, self._cancel, lookup=self._lookup)
+        handlers.serve(CONSUMER_UNREGISTER, self._unregister, lookup=self._lookup)
         handlers.serve(CONSUMER_PRODUCER, self._find_producer)
 
     def _command(self, key: str) -> ConsumerCommand | None:
@@ -176,11 +173,8 @@ class ConsumerRecords:
         consumer_pattern(name.consumer)
         progress = TASK_PROGRESS.decode_untrusted(query.progress, "format")
         self._request_work.add(sender, INPUT_WORK * len(progress.inputs))
-        if query.token:
-            require_consumer_grant(self._book, sender, name.consumer, Action.OWN)
         inputs = [
-            msgspec.structs.replace(count, route=self._require(sender, Action.META_READ, count.route).text)
-            for count in progress.inputs
+            msgspec.structs.replace(count, route=Address.parse(count.route).text) for count in progress.inputs
         ]
         group = consumer_group(self._fingerprint, name.consumer) if query.token else b""
         return TaskRecord(
@@ -331,8 +325,6 @@ class ConsumerRecords:
         return topology.is_written_by(inputs, rewinding)
 
     async def _pending(self, sender: Identity, query: PendingQuery) -> PendingCommand:
-        if query.failover:
-            require_consumer_grant(self._book, sender, query.name, Action.OWN)
         key = task_key(query.name, "" if query.failover else sender.name, query.task)
         await self._log.get(COMMANDS + key)
         if (command := self._command(key)) is None or command.is_downstream:
@@ -343,7 +335,6 @@ class ConsumerRecords:
         return PendingCommand(command, supersessions=self._supersessions.of(inputs))
 
     async def _set_tasks(self, sender: Identity, query: SetTasks) -> Empty:
-        require_consumer_grant(self._book, sender, query.name, Action.OWN)
         values = await self._values(task_key(query.name, "", ""))
         async with self._changing_commands:
             if (waiting := next(filter(self._command, values), None)) is not None:
@@ -395,7 +386,6 @@ class ConsumerRecords:
     async def _move(self, sender: Identity, query: MoveTask) -> Empty:
         name = query.task.name
         token = query.task.token
-        require_consumer_grant(self._book, sender, name, Action.OWN)
         to_disk = query.to == "disk"
         record = self._checked(sender, msgspec.structs.replace(query.task, token=0 if to_disk else token))
         async with self._changing_commands:
@@ -503,37 +493,31 @@ class ConsumerRecords:
                 yield passed, state
 
     async def _find_producer(self, sender: Identity, query: FindProducer) -> ProducingTask:
-        if not self._book.grants_of(sender.tag):
-            require_action(self._book, sender, Action.META_READ, "see who runs a consumer")
         for value in (await self._values("")).values():
             if query.producer in value and (record := TASK_RECORD.decode(value)).producer == query.producer:
                 task = TaskName(record.name, record.task).text if self._may_list(sender, record) else ""
                 return ProducingTask(record.node, record.node_id, task)
         return ProducingTask()
 
+    async def _lookup(self, query: SubmitCommand | ConsumerName) -> StoredObject:
+        consumer = query.consumer if isinstance(query, SubmitCommand) else query
+        if not consumer.node:
+            return StoredObject(has_failover=True)
+        return StoredObject(_inputs_of(await self._tasks_of(consumer)), unknown=_unknown(consumer))
+
+    async def _tasks_of(self, consumer: ConsumerName) -> dict[str, TaskRecord]:
+        values = await self._values(task_key(consumer.name, consumer.node, ""))
+        if not values:
+            raise _unknown(consumer)
+        return {key: TASK_RECORD.decode(value) for key, value in values.items()}
+
     async def _controlled(
         self, sender: Identity, consumer: ConsumerName, action: str, *, is_dry_run: bool = False
     ) -> dict[str, TaskRecord]:
-        """Return the tasks of a consumer by their keys, if the sender may change it."""
-        if not consumer.node:
-            require_consumer_control(self._book, sender, consumer.name, (), action, failover=True)
-        values = await self._values(task_key(consumer.name, consumer.node, ""))
-        records = {key: TASK_RECORD.decode(value) for key, value in values.items()}
-        fix = "`meshfold consumer ls` lists all"
-        unknown = WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
-        if not records:
-            raise unknown
-        routes = sorted({route for record in records.values() for route in record.routes})
-        try:
-            if consumer.node:
-                require_consumer_control(self._book, sender, consumer.name, routes, action, failover=False)
-        except GrantDenied:
-            if may_list_consumer(self._book, sender, consumer.name, routes):
-                raise
-            # A denial would reveal that the consumer exists, and what it reads.
-            raise unknown from None
+        """Return the tasks of a consumer by their keys, and audit the command."""
+        records = await self._tasks_of(consumer)
         if not is_dry_run:
-            self._audit_command(sender, action, (consumer.name, consumer.node), routes)
+            self._audit_command(sender, action, (consumer.name, consumer.node), _inputs_of(records))
         return records
 
     def _audit_command(self, sender: Identity, action: str, consumer: ConsumerKey, routes: list[str]) -> None:
@@ -648,6 +632,15 @@ class ConsumerRecords:
             await self._log.delete(COMMANDS + key)
             await self._log.delete(TASKS + key)
         return NOTHING
+
+
+def _unknown(consumer: ConsumerName) -> WiringError:
+    fix = "`meshfold consumer ls` lists all"
+    return WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
+
+
+def _inputs_of(records: Mapping[str, TaskRecord]) -> list[str]:
+    return sorted({route for record in records.values() for route in record.routes})
 
 
 def _count(passed: InputCount, state: RouteState) -> InputCount:

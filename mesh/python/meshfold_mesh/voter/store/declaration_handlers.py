@@ -18,7 +18,6 @@ from meshfold_core.errors import FrameRejected, MeshfoldError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.schema.descriptor import parse_description
-from meshfold_mesh.member.enrolment.link_grants import carried
 from meshfold_mesh.protocol.declarations import (
     DECLARATION_FIND,
     DECLARATION_LIST,
@@ -38,6 +37,7 @@ from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.store import DeclareRoute, WantedRetention
+from meshfold_mesh.rpc.access_checks import visible_patterns
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
@@ -47,7 +47,7 @@ from meshfold_mesh.voter.store.expected_routes import is_expected
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.store_catalog import LIVE, ROUTE_RECORD, RouteRecord, StoreCatalog
 from meshfold_security import GrantStore, Identity
-from meshfold_security.capability import pattern_covers, pattern_overlap
+from meshfold_security.capability import pattern_overlap
 
 __all__ = ("DeclarationHandlers",)
 
@@ -58,8 +58,6 @@ LIST_WORK: Final = 20
 COMPARED_MAX: Final = 256
 #: The maximum characters of the reason for a rejection.
 REASON_CHARACTERS_MAX: Final = 800
-#: Each of these actions allows a member to see the declaration of a route.
-_USING: Final = Action.META_READ | Action.OWN | Action.DECLARE | Action.WRITE_REQUEST
 _STORAGE: Final[dict[str, Storage]] = {"latest": "latest", HISTORY_AND_LATEST: "history_and_latest"}
 
 
@@ -148,20 +146,9 @@ class DeclarationHandlers:
             await self._catalog.remove(address.text)
             return True
 
-    def _visible(self, sender: Identity) -> set[str]:
-        grants = self._book.grants_of(sender.tag)
-        held = (capability for grant in grants for capability in grant.capabilities)
-        return {capability.pattern for capability in held if capability.actions & _USING} | {*carried(grants)}
-
     async def find(self, sender: Identity, query: FindDeclaration) -> FoundDeclaration:
-        """Handle `declaration_find`.
-
-        :raises GrantDenied: if the sender may not use the route in any way
-        """
+        """Handle `declaration_find`."""
         address = Address.parse(query.route)
-        if not any(pattern_covers(pattern, address.pattern) for pattern in self._visible(sender)):
-            action = Action.META_READ if address.plane == "read" else Action.WRITE_REQUEST
-            self._book.require(sender.tag, action, address)
         await self._catalog.lead()
         lookup = await self._find(sender, address)
         if lookup.declared is not None or not query.with_rules:
@@ -173,7 +160,7 @@ class DeclarationHandlers:
         await self._request_work.throttle(
             sender, LIST_WORK * sum(len(role.permissions) for role in rules.roles)
         )
-        visible = self._visible(sender)
+        visible = visible_patterns(self._book, sender)
 
         def declared(pattern: str) -> set[str]:
             # The response must not depend on routes that the sender may not see.
@@ -219,7 +206,7 @@ class DeclarationHandlers:
         """Handle `declaration_list`. It omits the checkpoints of consumers."""
         index = self._catalog.declared
         matches = index.matching(query.pattern) & set[str]().union(
-            *map(index.matching, self._visible(sender))
+            *map(index.matching, visible_patterns(self._book, sender))
         )
         matches -= index.matching("state.internal.consumers.>")
         following = heapq.nsmallest(PAGE_ROUTES_MAX + 1, (text for text in matches if text > query.after))

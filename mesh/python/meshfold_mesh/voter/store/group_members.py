@@ -8,7 +8,6 @@ writer loses the permission.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
 from msgspec import structs
@@ -19,7 +18,7 @@ from meshfold_core.errors import NotLeader, StoreUnavailable, TooLarge
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.member.consumer_names import allow_running, require_consumer_grant
+from meshfold_mesh.member.consumer_names import allow_running
 from meshfold_mesh.protocol.producer_groups import (
     DURABLE_GROUPS,
     DURABLE_JOIN_GROUP,
@@ -53,7 +52,6 @@ class GroupMembers:
     """Serves the queries about producer groups on the leading voter.
 
     :param fingerprint: that of the mesh
-    :param require: returns the address of a route if a member may take an action on it, and raises otherwise
     """
 
     def __init__(
@@ -67,7 +65,6 @@ class GroupMembers:
         catalog: StoreCatalog,
         stream: StoreStream,
         quotas: RecordQuotas,
-        require: Callable[[Identity, Action, str], Address],
     ) -> None:
         self._fingerprint = fingerprint
         self._clock = clock
@@ -75,7 +72,6 @@ class GroupMembers:
         self._catalog = catalog
         self._stream = stream
         self._quotas = quotas
-        self._require = require
         self._changing = asyncio.Lock()
         #: set when a permission may have ended
         self.due = asyncio.Event()
@@ -88,9 +84,7 @@ class GroupMembers:
         scope.when("checking producer groups", self.due, self._end_all, quiet=(NotLeader, StoreUnavailable))
 
     async def _join(self, sender: Identity, query: JoinGroup) -> JoinedGroup:
-        address = self._require(sender, Action.OWN, query.route)
-        if query.consumer:
-            require_consumer_grant(self._book, sender, query.consumer, Action.OWN)
+        address = Address.parse(query.route)
         async with self._changing:
             await self._catalog.lead()
             group = (
@@ -135,7 +129,7 @@ class GroupMembers:
         return group_name("open mesh" if rules.is_open else f"member {member}")
 
     async def _groups(self, sender: Identity, query: GroupsQuery) -> WriterGroups:
-        address = self._require(sender, Action.META_READ, query.route)
+        address = Address.parse(query.route)
         await self._catalog.lead()
         head = self._catalog.head()
         # The reader may have noticed a new policy before `_end_all` has.

@@ -19,11 +19,11 @@ from meshfold_core.payloads.reference import Reference
 from meshfold_core.schema.codec import identity_of
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.live.payloads.server import authorize
-from meshfold_mesh.member.authorization import EVERYTHING, grants_about, require_action, require_admin
+from meshfold_mesh.member.authorization import grants_about
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
-from meshfold_mesh.member.enrolment.link_grants import carried, carries
+from meshfold_mesh.member.enrolment.link_grants import carried
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
@@ -116,7 +116,6 @@ from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_mesh.voter.store.voter_entries import VoterEntries
 from meshfold_security import Identity
-from meshfold_security.capability import matches
 from meshfold_security.leadership import check_leadership
 from meshfold_security.stored import Attestation
 
@@ -196,8 +195,8 @@ class StoreHandlers:
             quotas=self._quotas,
             request_work=self._request_work,
         )
-        LimitHandlers(trust.book, handlers, self._catalog, self._monitor, self._gauge, self._require)
-        ChangeHandlers(trust.book, handlers, self._monitor)
+        LimitHandlers(handlers, self._catalog, self._monitor, self._gauge)
+        ChangeHandlers(handlers, self._monitor)
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_DRY_RUN, self.dry_run)
         handlers.serve(DURABLE_FOLLOW, self.follow)
@@ -224,7 +223,6 @@ class StoreHandlers:
             catalog=self._catalog,
             stream=self._stream,
             quotas=self._quotas,
-            require=self._require,
         )
         self._tasks = ConsumerRecords(
             fingerprint=me.mesh_fingerprint,
@@ -234,7 +232,6 @@ class StoreHandlers:
             log=log,
             rules=rules,
             quotas=self._quotas,
-            require=self._require,
             stored=self._stored,
             catalog=self._catalog,
             supersessions=self._supersessions,
@@ -298,22 +295,6 @@ class StoreHandlers:
         self._revocations.notice()
         self._groups.due.set()
 
-    def _require(self, sender: Identity, action: Action, route: str) -> Address:
-        """Return a route's address if the sender owns the route or may perform the action.
-
-        A link node may read without keys.
-        """
-        address = Address.parse(route)
-        book = self._trust.book
-        held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
-        owns = any(
-            capability.actions & Action.OWN and matches(capability.pattern, address) for capability in held
-        )
-        if action is Action.META_READ and carries(book.grants_of(sender.tag), address.text):
-            action = Action.REPLAY_READ
-        book.require(sender.tag, Action.OWN if owns else action, address)
-        return address
-
     async def declare(self, sender: Identity, query: DeclareRoute) -> DeclareResponse:
         """Handle `durable_declare`. See `DurableLog.declare`."""
         async with self._declaring.slot(self._me.budgets.party_of(sender.name)):
@@ -322,13 +303,13 @@ class StoreHandlers:
 
     async def dry_run(self, sender: Identity, query: DeclareRoute) -> Empty:
         """Handle `durable_dry_run`."""
-        address = self._require(sender, Action.OWN, query.route)
+        address = Address.parse(query.route)
         await self._request_work.acquire(sender, work_of(query.description))
         self._declarations.rules.record(sender, address, query, self._catalog.declaration(address.text))
         return NOTHING
 
     async def _declare(self, sender: Identity, query: DeclareRoute) -> DeclareResponse:
-        address = self._require(sender, Action.OWN, query.route)
+        address = Address.parse(query.route)
         text = address.text
         if address.placeholders:
             raise WiringError(f"{address.short} has placeholders, so nobody can store it", item=address.short)
@@ -396,7 +377,7 @@ class StoreHandlers:
 
     async def follow(self, sender: Identity, query: FollowRoutes) -> FollowResponse:
         """Handle `durable_follow`: create a consumer for a node that owns the routes or may read them."""
-        addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
+        addresses = {Address.parse(route) for route in query.routes}
         head = self._catalog.head()
         name = await self._stream.find_promptly(None if head is None else head.stream)
         if name is None or (head is not None and name != head.stream):
@@ -526,7 +507,7 @@ class StoreHandlers:
 
     async def state(self, sender: Identity, query: RouteStateQuery) -> RouteStateResponse:
         """Handle `durable_state`: delivery guarantee, retention and usage of a route."""
-        address = self._require(sender, Action.META_READ, query.route)
+        address = Address.parse(query.route)
         await self._stored.charge(sender, address)
         await self._catalog.lead()
         if query.losses:
@@ -547,7 +528,7 @@ class StoreHandlers:
 
     async def schema(self, sender: Identity, query: SchemaQuery) -> SchemaResponse:
         """Handle `durable_schema`."""
-        address = self._require(sender, Action.META_READ, query.route)
+        address = Address.parse(query.route)
         await self._catalog.lead()
         record = self._catalog.route(address.text)
         return SchemaResponse(description_of(query.schema_id, () if record is None else record.schemas))
@@ -563,7 +544,6 @@ class StoreHandlers:
     async def locate(self, sender: Identity, query: LocateRoute) -> LocatedRoute:
         """Handle `durable_locate`."""
         book = self._trust.book
-        require_action(book, sender, Action.META_READ | Action.OWN, "find the route of an event")
 
         def may_read(address: Address) -> bool:
             return any(
@@ -586,7 +566,6 @@ class StoreHandlers:
 
     async def generation(self, sender: Identity, query: GenerationQuery) -> Generation:
         """Handle `durable_generation`."""
-        self._require(sender, Action.META_READ, query.route)
         ledger = await self._monitor.ledger()
         quota = ledger.quota(account_of(query.route, sender.name))
         return Generation(ledger.head.generation, quota, ledger.attester.attested_seq(ledger.saved_seq))
@@ -598,10 +577,6 @@ class StoreHandlers:
         counted.
         """
         lost = list[str]()
-        if not sender.name.startswith(LINK_PREFIX):
-            require_admin(self._trust.book, sender, "check the store")
-        for route in sorted({entry.route for entry in query.entries}):
-            self._require(sender, Action.OWN, route)
         await self._monitor.check()
         ledger = await self._monitor.ledger()
         ledger.attester.is_due = True
@@ -627,7 +602,7 @@ class StoreHandlers:
 
     async def prove(self, sender: Identity, query: ProofQuery) -> Proof:
         """Handle `durable_prove`: the writer of an entry, and the attestation that should name it."""
-        address = self._require(sender, Action.META_READ, query.route)
+        address = Address.parse(query.route)
         await self._catalog.lead()
         ledger = await self._monitor.ledger()
         writer = self._catalog.writer(address.text, query.producer)
@@ -678,7 +653,7 @@ class StoreHandlers:
 
         :raises WiringError: if the route holds events, which only its retention removes
         """
-        address = self._require(sender, Action.OWN, query.route).text
+        address = Address.parse(query.route).text
         async with self._monitor.checked(address) as ledger:
             record = ledger.routes.get(address)
             is_latest = record is not None and has_snapshots(record.delivery)
@@ -709,12 +684,8 @@ class StoreHandlers:
         """
         if query.lost:
             route = Address.parse(query.route) if query.route else None
-            require_admin(
-                self._trust.book, sender, "accept a loss", EVERYTHING if route is None else (route.pattern,)
-            )
             return await self.losses.accept(route)
         address = Address.parse(query.route)
-        require_admin(self._trust.book, sender, "purge a durable route", (address.text,))
         await self._catalog.lead()
         if await self._declarations.remove_live(address):
             return PurgeResponse(address.short, 0, 0)
@@ -726,14 +697,13 @@ class StoreHandlers:
 
     async def tombstone(self, sender: Identity, query: TombstoneQuery) -> TombstoneResponse:
         """Handle `durable_tombstone`."""
-        address = self._require(sender, Action.OWN, query.route).text
+        address = Address.parse(query.route).text
         await self._catalog.lead()
         is_declared = self._catalog.route(address) is not None
         return TombstoneResponse(self._catalog.tombstone(address, sender.tag), is_declared)
 
     async def store(self, sender: Identity, query: Empty) -> StoreSummary:
         """Handle `durable_store`: the stream's settings and size."""
-        require_action(self._trust.book, sender, Action.META_READ, "see the store")
         name = await self._stream.find()
         head = self._catalog.head()
         routes = len(self._catalog.index)

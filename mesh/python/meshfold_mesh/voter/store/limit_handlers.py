@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
 from typing import Final
 
 from msgspec import structs
 
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.model.address import Address
-from meshfold_core.model.registry import Action
-from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
@@ -32,7 +29,7 @@ from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
-from meshfold_security import GrantStore, Identity
+from meshfold_security import Identity
 
 __all__ = ("LimitHandlers",)
 
@@ -42,25 +39,18 @@ LISTED_MAX: Final = 1024
 
 
 class LimitHandlers:
-    """The limits of the store, on the leading voter.
-
-    :param require: returns the address of a route if a node owns it, or may take an action
-    """
+    """The limits of the store, on the leading voter."""
 
     def __init__(
         self,
-        book: GrantStore,
         handlers: Handlers,
         catalog: StoreCatalog,
         monitor: StreamMonitor,
         gauge: CapacityProbe,
-        require: Callable[[Identity, Action, str], Address],
     ) -> None:
-        self._book = book
         self._catalog = catalog
         self._monitor = monitor
         self._gauge = gauge
-        self._require = require
         handlers.serve(DURABLE_QUOTA, self.quota)
         handlers.serve(DURABLE_USAGE, self.usage)
         handlers.serve(DURABLE_SET_QUOTA, self.set_quota)
@@ -68,7 +58,6 @@ class LimitHandlers:
 
     async def quota(self, sender: Identity, query: GenerationQuery) -> Quota:
         """Handle `durable_quota`, for a writer whose credit is used up."""
-        self._require(sender, Action.OWN, query.route)
         ledger = await self._monitor.ledger()
         if not ledger.quotas.measured_bytes:
             await self._gauge.measure_if_due(ledger)
@@ -76,7 +65,6 @@ class LimitHandlers:
 
     async def usage(self, sender: Identity, query: Empty) -> StoreUsage:
         """Handle `durable_usage`: the nodes that use most, and all with a fixed quota."""
-        require_admin(self._book, sender, "see who uses the store")
         ledger = await self._monitor.ledger()
         await self._gauge.measure_if_due(ledger)
         quotas = ledger.quotas
@@ -89,7 +77,6 @@ class LimitHandlers:
 
         :raises TooLarge: if the fixed quotas would not fit into the store, or be too many
         """
-        require_admin(self._book, sender, "set a quota")
         await self._gauge.measure_if_due(await self._monitor.ledger())
         async with self._monitor.checked(None) as ledger:
             quotas = ledger.quotas
@@ -114,7 +101,6 @@ class LimitHandlers:
         :raises WiringError: if the route is not durable, or holds a state
         """
         address = Address.parse(query.route)
-        require_admin(self._book, sender, "set the retention of a route", (address.text,))
         await self._catalog.lead()
         _check_retention_is_settable(address, self._catalog)
         async with self._monitor.checked(address.text) as ledger:

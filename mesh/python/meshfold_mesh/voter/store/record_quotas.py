@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Generator
 from typing import Final, NamedTuple
 
+from meshfold_consensus import Command, Op
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.protocol.limits import (
@@ -28,6 +29,7 @@ from meshfold_mesh.protocol.limits import (
 )
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
+from meshfold_mesh.voter.state.record_payers import Payer, kind_of
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.store_catalog import (
     GROUPS_RECORD,
@@ -110,6 +112,20 @@ class RecordQuotas:
         }
         self._without_role = budgets.create(NO_ROLE_RECORD_BYTES)
         log.state.observe(PREFIX, lambda key, value, times: self._add(_charges(key, value), times))
+        #: the keys of the records in `reserved`
+        self._reserved = Counter[str]()
+        log.admit = self._admit
+
+    def _admit(self, command: Command) -> contextlib.AbstractContextManager[None]:
+        """Check that a write has a payer, and charge a new record that its writer has not reserved.
+
+        The voters can always update a record, for example to end a membership of an account at its quota.
+        """
+        key = command.key
+        is_charged = command.op is not Op.DELETE and kind_of(key).payer is Payer.ACCOUNT
+        if not is_charged or key in self._log.state.values or key in self._reserved:
+            return contextlib.nullcontext()
+        return self.reserved((key.removeprefix(PREFIX), command.value))
 
     def _add(self, charges: list[_Charge], times: int) -> None:
         for account, resource, amount in charges:
@@ -135,11 +151,14 @@ class RecordQuotas:
         charges = [_Charge(*whose, amount) for whose, amount in growth.items() if amount > 0]
         for charge in charges:
             self._check(charge)
+        keys = Counter(PREFIX + name for name, _ in records)
+        self._reserved += keys
         self._add(charges, 1)
         try:
             yield
         finally:
             self._add(charges, -1)
+            self._reserved -= keys
 
     def require_rewind(self, account: str, size_bytes: int) -> None:
         """Raise `TooLarge` unless a member has room for further supersessions of this size."""
