@@ -1,11 +1,14 @@
-"""A node that may run a consumer with failover can do damage that outlasts it. A new name repairs that."""
+"""What a node that may run a consumer with failover has stored ends with its retirement, or with a rewind."""
 
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from itertools import count
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 import meshfold as mf
 from mesh.tests.support.forgery import store_as, task_id
@@ -13,13 +16,27 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.records import CHANGELOG_RECORD, ChangelogRecord
 from meshfold_mesh.log import ProducerId, Sections
+from meshfold_mesh.log.offset import RUNS_MAX
 from meshfold_mesh.member.consumer_names import TaskName
+from meshfold_mesh.protocol.consumers import (
+    CONSUMER_COMMAND,
+    CONSUMER_LIST,
+    CONSUMER_REGISTER,
+    TASK_PROGRESS,
+    CommandResult,
+    ConsumerName,
+    ListTasks,
+    RegisterTask,
+    SubmitCommand,
+)
+from meshfold_mesh.protocol.producer_groups import DURABLE_JOIN_GROUP, JoinGroup
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
 
 RULES = """
 [roles.runner]
 reads = ["kiln/>"]
 publishes = ["plant/alarms/*"]
-runs = ["alarm", "alarm-2"]
+runs = ["alarm"]
 reads_since = 2020-01-01
 [roles.pager]
 reads = [">"]
@@ -33,47 +50,108 @@ ALARMS = mf.route("plant/alarms/all", int, retention="7d")
 TASK = TaskName("alarm", "main")
 
 
-def controller(name: str) -> Any:
-    async def app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(CELSIUS).into(ALARMS, name=name, failover=True)
-
-    return app
+async def controller(node: mf.Node, stop: asyncio.Event) -> None:
+    node.pipe(CELSIUS).into(ALARMS, name="alarm", failover=True)
 
 
 async def store_future_outputs(node: mf.Node) -> None:
     (first,) = await node.history(ALARMS)
     stolen = task_id(node, TASK).with_incarnation(first.incarnation)
+    await node.admin.query(DURABLE_JOIN_GROUP, JoinGroup(ALARMS.address, TASK.consumer))
     await store_as(node, ALARMS, stolen, 2, [-1, -2, -3], token=1)
 
 
-async def store_future_claim(node: mf.Node) -> None:
-    claim = Sections(1, 1, b"", CHANGELOG_RECORD.encode(ChangelogRecord("claim", 2**30)))
+async def store_future_runs(node: mf.Node) -> None:
+    """Store so many runs that a reader keeps only the time of the first, which ends in the future."""
+    for number in range(RUNS_MAX + 1):
+        stolen = task_id(node, TASK).with_incarnation(number.to_bytes(8))
+        await store_as(node, ALARMS, stolen, 1, [-1], token=1)
+    clock = parts_of(node).me.clock
+    ahead = clock.stamp() + (50_000 << 16)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(clock, "stamp", partial(next, count(ahead)))
+        for number in range(1, 2 * RUNS_MAX + 2):
+            stolen = task_id(node, TASK).with_incarnation(number.to_bytes(8))
+            await store_as(node, ALARMS, stolen, 2, [-1], token=1)
+
+
+async def store_record(node: mf.Node, record: ChangelogRecord) -> None:
+    batch = Sections(1, 1, b"", CHANGELOG_RECORD.encode(record))
     log = parts_of(node).store.routes.log
-    await node._lifecycle.reply(log.append(TASK.changelog, claim, producer_id=ProducerId.named("claim")))
+    await node._lifecycle.reply(log.append(TASK.changelog, batch, producer_id=ProducerId.named("forged")))
 
 
-@pytest.mark.parametrize("attack", [store_future_outputs, store_future_claim])
-async def test_a_new_name_frees_a_consumer_from_what_a_retired_runner_has_stored(
-    simulated_mesh: SimulatedMesh, attack: Any
-) -> None:
-    mesh = simulated_mesh
-    kiln, thief, pager = await mesh.start("kiln", ("ctl-1", controller("alarm")), "pager")
+async def store_future_claim(node: mf.Node) -> None:
+    await store_record(node, ChangelogRecord("claim", 2**30))
+
+
+async def supersede_current_state(node: mf.Node) -> None:
+    """Report a rewind that has not happened, with a token that no later report reaches."""
+    (task,) = (await node.admin.query(CONSUMER_LIST, ListTasks("alarm"))).tasks
+    await node.admin.query(CONSUMER_COMMAND, SubmitCommand(ConsumerName("alarm"), "1", "seek_backward"))
+    rewound = structs.replace(
+        task.progress, state_id=b"new", recomputed_ns=ALL_TIMES, command=CommandResult("1")
+    )
+    report = RegisterTask("alarm", "main", "pipeline", 2**30, TASK_PROGRESS.encode(rewound))
+    await node.admin.query(CONSUMER_REGISTER, report)
+
+
+async def attacked(
+    mesh: SimulatedMesh, attack: Any, *, is_standby: bool = False
+) -> tuple[mf.Node, list[int]]:
+    """Let `ctl-1` attack and retire it, and have `ctl-2` continue. Return the kiln, and what is paged."""
+    first, second = ("ctl-2", "ctl-1") if is_standby else ("ctl-1", "ctl-2")
+    kiln, _, pager = await mesh.start("kiln", (first, controller), "pager")
     paged: list[int] = []
     pager.on(ALARMS, name="page")(lambda value: paged.append(value))
     await kiln.publish(CELSIUS, 1)
     await mesh.until(lambda: paged)
-    await mesh.advance("5s")
+    if is_standby:
+        await mesh.start((second, controller))
+    await mesh.advance("6s")
     mesh.allow_failures("ctl-1")
-    await attack(thief)
-    await mesh.stop("ctl-1")
+    await attack(mesh.node("ctl-1"))
+    mesh.kill("ctl-1")
     await mesh.command("node retire ctl-1")
-    await mesh.start(("ctl-2", controller("alarm")))
+    if not is_standby:
+        await mesh.start((second, controller))
+    return kiln, paged
+
+
+@pytest.mark.parametrize(
+    ("attack", "is_standby"),
+    [(store_future_outputs, False), (store_future_outputs, True), (store_future_runs, False)],
+)
+async def test_forged_outputs_suppress_none_after_the_retirement(
+    simulated_mesh: SimulatedMesh, attack: Any, is_standby: bool
+) -> None:
+    kiln, paged = await attacked(simulated_mesh, attack, is_standby=is_standby)
+    for value in (2, 3):
+        await kiln.publish(CELSIUS, value)
+    await simulated_mesh.until(lambda: 3 in paged)
+    assert [value for value in paged if value > 0] == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("attack", "problem"),
+    [
+        (store_future_claim, "which its election has not issued"),
+        (supersede_current_state, "readers skip the results of the consumer alarm"),
+    ],
+)
+async def test_status_names_a_damaged_checkpoint_and_a_rewind_repairs_it(
+    simulated_mesh: SimulatedMesh, attack: Any, problem: str
+) -> None:
+    mesh = simulated_mesh
+    kiln, paged = await attacked(mesh, attack)
     await kiln.publish(CELSIUS, 2)
-    await mesh.advance("30s")
-    status = (await mesh.command("status", check=False)).out
-    assert ("which its election has not issued" in status) == (attack is store_future_claim)
-    assert 2 not in paged, "the limit in docs/status.md no longer exists"
-    await mesh.restart("ctl-2", controller("alarm-2"))
+    await mesh.advance("20s")
+    status = " ".join((await mesh.command("status", check=False)).out.split())
+    assert problem in status
+    assert "`meshfold consumer seek alarm --to first`" in status
+    await mesh.command("consumer seek alarm --to first --yes")
     await kiln.publish(CELSIUS, 3)
     await mesh.until(lambda: 3 in paged)
-    assert paged[-3:] == [1, 2, 3]
+    await mesh.advance("15s")
+    assert [event.value for event in await mesh.node("pager").history(ALARMS)] == [1, 2, 3]
+    assert "consumer alarm" not in (await mesh.command("status", check=False)).out

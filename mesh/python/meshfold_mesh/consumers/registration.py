@@ -107,6 +107,8 @@ class Registration:
         """Record that the run has ended."""
         self._final = self._request()
         self._runner = None
+        if self._final is not None:
+            self._report_superseded(self._final, is_superseded=False)
 
     async def apply_commands(self, runner: TaskRunner) -> NoReturn:
         """Apply each command to a run exactly once, until cancelled."""
@@ -191,6 +193,18 @@ class Registration:
                 self._check_inputs()
                 self._has_command.set()
                 self._was_answered.set()
+                self._report_superseded(request, is_superseded=answer.is_superseded)
+
+    def _report_superseded(self, request: RegisterTask, *, is_superseded: bool) -> None:
+        subject = f"results of {request.task}"
+        if is_superseded and self._runner is not None:
+            self._scope.report(
+                subject,
+                f"readers skip the results of the consumer {request.name}, because a retired node may have"
+                f" damaged its checkpoint; to repair it: `meshfold consumer seek {request.name} --to first`",
+            )
+        else:
+            self._scope.clear(subject)
 
     async def report_promptly(self) -> None:
         """Report a change, such as the task's final offset, if the voters respond promptly."""

@@ -304,19 +304,24 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             source[:8] + EARLIER_RUNS + source[8:16], hlc, hlc, hlc
         )
 
-    def compact_earlier_runs(self, source: bytes) -> None:
+    def compact_earlier_runs(self, source: bytes, until_ms: int | None = None) -> None:
         """Keep the numbers of the newest runs of a source's producer,
         and of the others only the time that they cover.
 
         The runs next to an unfilled gap are kept, and its time is left out, so that its events are not
         mistaken for duplicates if they arrive.
+
+        :param until_ms: runs that end after this time are kept, too
         """
         gaps = [gap for gap in self.producers.get(source[:16], ProducerState()).gaps if gap.ends]
         runs = [(seen.last_hlc, other) for other, seen in self.sources.items() if other[:16] == source[:16]]
         for _, other in sorted(runs)[:-RUNS_MAX]:
             seen = self.sources[other]
-            if other == source or any(
-                gap.since_hlc <= seen.last_hlc and seen.first_hlc <= gap.hlc for gap in gaps
+            is_ahead = until_ms is not None and seen.last_hlc >> 16 > until_ms
+            if (
+                other == source
+                or is_ahead
+                or any(gap.since_hlc <= seen.last_hlc and seen.first_hlc <= gap.hlc for gap in gaps)
             ):
                 continue
             del self.sources[other]

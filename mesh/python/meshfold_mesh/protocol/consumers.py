@@ -257,6 +257,11 @@ class PendingCommand(Record, frozen=True):
     awaits_upstream: bool = False
     #: those of its inputs
     supersessions: Supersessions = {}
+    #: in a response to `consumer_pending`: the retired nodes that could store outputs of the consumer
+    retired_runners: Count = 0
+    #: in a response to `consumer_register`: whether there are such nodes, and the results of the task's
+    #: current state are recorded as superseded
+    is_superseded: bool = False
 
 
 class ListTasks(Record, frozen=True):

@@ -31,6 +31,9 @@ class Checkpoints(ABC):
     #: Whether earlier sequence numbers of the outputs could be reused, in which case the outputs need a new
     #: incarnation.
     needs_new_incarnation = False
+    #: Whether a retired node could have stored future sequence numbers of the outputs. Those that follow the
+    #: last checkpoint then need a new incarnation.
+    has_retired_runners = False
     #: Number of checkpoints that the broker has permanently lost since the last run.
     lost = 0
     #: the number of the fencing token of the run; 0 without failover

@@ -11,7 +11,7 @@ from typing import Final
 
 from meshfold_consensus import Lease
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_core.errors import StoreUnavailable
+from meshfold_core.errors import NotLeader, StoreUnavailable
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, SavedParts
@@ -20,6 +20,7 @@ from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
 from meshfold_mesh.log import ProducerId
 from meshfold_mesh.log.entry import EntryHeader
+from meshfold_mesh.protocol.consumers import CONSUMER_PENDING, PendingQuery
 from meshfold_mesh.protocol.producer_groups import consumer_group
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 
@@ -65,6 +66,24 @@ class BrokerCheckpoints(Checkpoints):
         self.token = lease.token.number
         self.guard = f"fence {lease.token}"
         self.limit_bytes = task.state_bytes
+        #: the retired nodes that could store outputs, and the policy epoch in which they were counted
+        self._retired_runners = 0
+        self._counted_epoch: int | None = None
+
+    async def count_retired_runners(self) -> bool:
+        """Update `has_retired_runners` if the policy has changed, and return whether there are new ones.
+
+        It raises the errors of `VoterClient.ask`.
+        """
+        policy = self._host.trust.book.policy
+        if policy.epoch == self._counted_epoch or not (policy.revoked and self._outputs.writers):
+            return False
+        query = PendingQuery(*self._task.name, failover=True)
+        before = self._retired_runners
+        self._retired_runners = (await self._host.voters.ask(CONSUMER_PENDING, query)).retired_runners
+        self._counted_epoch = policy.epoch
+        self.has_retired_runners = self._retired_runners > 0
+        return self._retired_runners > before
 
     @property
     def state(self) -> ChangelogState:
@@ -108,7 +127,12 @@ class BrokerCheckpoints(Checkpoints):
     async def commit(
         self, parts: SavedParts, outputs: list[OutputBatch], producer_id: ProducerId, events: int
     ) -> None:
-        """See `Checkpoints.commit`."""
+        """See `Checkpoints.commit`. A retirement ends the run, so that the next one has a new incarnation."""
+        if outputs and await self.count_retired_runners():
+            name = self._task.name
+            raise NotLeader(
+                f"a node that could run {name.text} was retired", group=name.election, leader=None
+            )
         added_bytes = self.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
         self.changelog.limit.record_events(events, added_bytes)
         await self.changelog.commit(

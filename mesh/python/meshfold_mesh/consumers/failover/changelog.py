@@ -65,8 +65,11 @@ class ChangelogReader:
         assert len(self.state.after_gap) <= self.changes, "commits from before a snapshot stay in memory"
         assert self.changes * FRAME_BYTES <= self.changes_bytes, "the records are miscounted"
 
-    def apply(self, batch: Batch) -> bool:
-        """Apply the next batch from the log reader. Return whether it is a valid record."""
+    def apply(self, batch: Batch, token_max: int | None = None) -> bool:
+        """Apply the next batch from the log reader. Return whether it is a valid record.
+
+        :param token_max: a record with a higher token is forged
+        """
         data = batch.payload or b""
         self.changes += 1
         self.changes_bytes += len(data) + FRAME_BYTES
@@ -74,7 +77,7 @@ class ChangelogReader:
             record = CHANGELOG_RECORD.decode(data)
         except msgspec.MsgspecError:
             return False  # Every run rejects this record. If it was a commit, the next one is unreachable.
-        counts = self.state.apply(record)
+        counts = (token_max is None or record.token <= token_max) and self.state.apply(record)
         if counts and record.kind == "snapshot":
             self.changes = 0
             self.changes_bytes = 0
@@ -186,16 +189,19 @@ class TaskChangelog:
         has_many = reader.changes >= CHANGES_MAX or reader.changes_bytes >= CHANGES_BYTES
         return self._needs_snapshot or (has_many and reader.changes_bytes >= self._whole_bytes)
 
-    async def claim(self) -> None:
+    async def claim(self, *, skips_forged: bool = False) -> None:
         """Fence all earlier runs, and read what they have committed.
 
+        :param skips_forged: whether to skip the stored records with a higher token. None was issued while the
+            lease is valid. The caller has to replace them with a snapshot, because other readers apply them
         :raises Fenced: if a later run has begun
         :raises StoreDamaged: if the broker does not keep the records
         """
         # Read first: a node that cannot must not fill the changelog with claims,
         # which would push the state out.
         async for batch in self._log_reader.backlog():
-            self._apply(batch)
+            self._reader.apply(batch, self._lease.token.number if skips_forged else None)
+            self._check_fence()
         self._check_fence()
         for _ in range(ATTEMPTS_MAX):
             if await self._write(ChangelogRecord("claim", self._lease.token.number)):

@@ -24,6 +24,7 @@ from meshfold_mesh.consumers.failover.changelog import LARGE_STATE_BYTES, TaskCh
 from meshfold_mesh.consumers.failover.local_copy import LocalCopy
 from meshfold_mesh.consumers.failover.roster import Roster, TaskReport
 from meshfold_mesh.consumers.failover.standby import Standby
+from meshfold_mesh.consumers.repair import pending_repair
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import TaskSupervisor
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
@@ -76,6 +77,8 @@ class FailoverSupervisor(TaskSupervisor):
         self._has_lost_lease = False
         #: the token in the changelog that has rejected this node's last claim, or 0
         self._fenced_by = 0
+        #: whether no election has issued that token
+        self._is_forged = False
         self._resigning: asyncio.Task[object] | None = None
 
     async def prepare(self) -> bool:
@@ -198,7 +201,12 @@ class FailoverSupervisor(TaskSupervisor):
         async with records.log_reader:
             changelog = TaskChangelog(self._log, records, task, lease, self._copy)
             checkpoints = BrokerCheckpoints(self._host, task, lease, changelog, self._outputs)
-            checkpoints.lost = await self._restore(changelog, lease)
+            repairs = self._is_forged and await pending_repair(self._context, task, failover=True) is not None
+            checkpoints.lost = await self._restore(changelog, lease, skips_forged=repairs)
+            if repairs:
+                # The pending command then computes the state and its outputs again.
+                await checkpoints.replace(changelog.state.joined())
+            await checkpoints.count_retired_runners()
             # Sequence numbers will be reused, and readers must not mistake those events for duplicates.
             checkpoints.needs_new_incarnation = checkpoints.lost > 0
             yield checkpoints
@@ -223,18 +231,24 @@ class FailoverSupervisor(TaskSupervisor):
     def _run_started(self, runner: TaskRunner) -> None:
         self._standby.memory = runner.checkpoints.state
 
-    async def _claim_changelog(self, changelog: TaskChangelog, lease: Lease) -> None:
+    async def _claim_changelog(self, changelog: TaskChangelog, lease: Lease, *, skips_forged: bool) -> None:
         """Claim the changelog, and report a problem if a token that was never issued prevents that."""
         try:
-            await changelog.claim()
+            await changelog.claim(skips_forged=skips_forged)
         except Fenced:
             # A lease has a higher token than all that were issued, and therefore read, before it began.
-            if self._fenced_by > lease.token.number:
+            self._is_forged = self._fenced_by > lease.token.number
+            if self._is_forged:
+                name = self.definition.name.consumer
+                repair = (
+                    "give the queue a new name"
+                    if self.definition.kind == "queue"
+                    else f"run `meshfold consumer seek {name} --to first`"
+                )
                 forged = Fenced(
                     f"its changelog has the fencing token {self._fenced_by},"
                     " which its election has not issued",
-                    fix="a node that may run it could be compromised; retire that node,"
-                    " and give the consumer a new name",
+                    fix=f"a node that may run it could be compromised; retire that node, and {repair}",
                     name=lease.token.election,
                     token=lease.token.number,
                     highest=self._fenced_by,
@@ -243,8 +257,9 @@ class FailoverSupervisor(TaskSupervisor):
             self._fenced_by = changelog.state.token
             raise
         self._fenced_by = 0
+        self._is_forged = False
 
-    async def _restore(self, changelog: TaskChangelog, lease: Lease) -> int:
+    async def _restore(self, changelog: TaskChangelog, lease: Lease, *, skips_forged: bool) -> int:
         """Claim the changelog, and leave the newest state in it.
 
         Return the number of commits that are permanently lost.
@@ -252,7 +267,7 @@ class FailoverSupervisor(TaskSupervisor):
         :raises StoreDamaged: if the broker has lost commits that another node may still have
         """
         reported = self._roster.highest[self.definition.name.task]
-        await self._claim_changelog(changelog, lease)
+        await self._claim_changelog(changelog, lease, skips_forged=skips_forged)
         state = changelog.state
         memory = self._standby.memory
         if memory.number > state.number:

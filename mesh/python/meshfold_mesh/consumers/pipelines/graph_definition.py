@@ -281,6 +281,8 @@ class GraphDefinition(TaskDefinition):
         head = TaskHeader.of(self._spec, checkpoints.state.parts, context.me.clock.physical.now()[0])
         if checkpoints.needs_new_incarnation:
             head.begin_incarnation()
+        elif checkpoints.has_retired_runners:
+            head.next_state_id = head.state_id
         if checkpoints.lost:
             head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
         return head

@@ -55,7 +55,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
     backfill: Rewind | None = None
     #: When the last input was stored, in ns since 1970. 0 before the first.
     stored_ns: int = 0
-    #: The state id that a rewind has chosen for the next run, or nothing.
+    #: If the next run begins a new incarnation, as after a rewind: its state id.
     next_state_id: bytes = b""
     #: See `TaskProgress`.
     recomputed_ns: int = NEVER

@@ -237,7 +237,8 @@ class Deduplicator:
         if self.offset.is_of_earlier_run(source, header.hlc):
             self.duplicates += header.n_events
             return None
-        seen = self._touch(route, source, first, header.hlc)
+        # A future time from one member of a group must not cover the later runs of the others.
+        seen = self._touch(route, source, first, header.hlc, None if writer else entry.time_ns // 10**6)
         known = seen.leading(first, last)
         highest = 0 if seen.is_skipped else seen.last
         # Events that came from an outbox have no entry.
@@ -300,7 +301,9 @@ class Deduplicator:
         """Return whether the broker has delivered a report of this node, by route tag + producer and time."""
         return hlc <= self._broker_reports.get(name, -1)
 
-    def _touch(self, route: Route[Any], source: bytes, first: int, hlc: int) -> SequenceRanges:
+    def _touch(
+        self, route: Route[Any], source: bytes, first: int, hlc: int, until_ms: int | None
+    ) -> SequenceRanges:
         is_new = source not in self.offset.sources
         seen = self.offset.touch(source)
         if seen.snapshot_ms:
@@ -308,5 +311,5 @@ class Deduplicator:
         seen.first_hlc = min(seen.first_hlc or hlc, hlc)
         seen.last_hlc = max(seen.last_hlc, hlc)
         if is_new and self._lasting and not self.awaits_refill(route):
-            self.offset.compact_earlier_runs(source)
+            self.offset.compact_earlier_runs(source, until_ms)
         return seen

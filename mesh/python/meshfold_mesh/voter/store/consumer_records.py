@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from meshfold_consensus.elections import PREFIX as ELECTIONS
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.address import Address
@@ -210,7 +211,8 @@ class ConsumerRecords:
         record = self._checked(sender, query)
         key = task_key(record.name, "" if record.token else record.node, record.task)
         known = await self._log.get(TASKS + key)
-        if known is not None and TASK_RECORD.decode(known.value).token > record.token:
+        is_behind = known is not None and TASK_RECORD.decode(known.value).token > record.token
+        if is_behind and not self._has_newest_lease(record):
             # Another node has taken over.
             return PendingCommand(None)
         record = self._continued(key, record)
@@ -233,7 +235,24 @@ class ConsumerRecords:
                 return PendingCommand(None, awaits_upstream=True, supersessions=supersessions)
             expired_ns = self._expired_ns(sender, inputs)
             command = msgspec.structs.replace(command, end_ns=time.time_ns(), expired_ns=expired_ns)
-        return PendingCommand(command, supersessions=supersessions)
+        is_superseded = command is None and self._is_superseded(record)
+        return PendingCommand(command, supersessions=supersessions, is_superseded=is_superseded)
+
+    def _has_newest_lease(self, record: TaskRecord) -> bool:
+        """Return whether the election of a task has issued no later token. A higher one is then forged."""
+        lease = self._log.state.values.get(ELECTIONS + TaskName(record.name, record.task).election)
+        return lease is not None and lease.version == record.token
+
+    def _retired_runners(self, consumer: str) -> int:
+        return sum(map(self._trust.is_retired, self._catalog.runners(consumer)))
+
+    def _is_superseded(self, record: TaskRecord) -> bool:
+        """See `PendingCommand.is_superseded`."""
+        state = record.producer + record.progress.state_id
+        outputs = self._catalog.outputs(record) if record.token else []
+        found = (self._supersessions.of_address(address.text).get(state) for address in outputs)
+        is_superseded = any(known is not None and known.superseded_ns < NEVER for known in found)
+        return is_superseded and self._retired_runners(record.name) > 0
 
     def _expired_ns(self, reader: Identity, inputs: Sequence[Address]) -> int:
         times_ns = (
@@ -327,12 +346,13 @@ class ConsumerRecords:
     async def _pending(self, sender: Identity, query: PendingQuery) -> PendingCommand:
         key = task_key(query.name, "" if query.failover else sender.name, query.task)
         await self._log.get(COMMANDS + key)
+        retired = self._retired_runners(query.name) if query.failover else 0
         if (command := self._command(key)) is None or command.is_downstream:
-            return PendingCommand(None)
+            return PendingCommand(None, retired_runners=retired)
         saved = self._log.state.values.get(TASKS + key)
         inputs = [] if saved is None else list(map(parse_address, TASK_RECORD.decode(saved.value).routes))
         command = msgspec.structs.replace(command, expired_ns=self._expired_ns(sender, inputs))
-        return PendingCommand(command, supersessions=self._supersessions.of(inputs))
+        return PendingCommand(command, supersessions=self._supersessions.of(inputs), retired_runners=retired)
 
     async def _set_tasks(self, sender: Identity, query: SetTasks) -> Empty:
         values = await self._values(task_key(query.name, "", ""))

@@ -29,6 +29,7 @@ from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.link_table import for_site
+from meshfold_mesh.protocol.producer_groups import consumer_group_name
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareRoute, Retention, StreamOffset, Writer
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
@@ -376,6 +377,18 @@ class StoreCatalog:
         """The address and the writer's tag of each such record."""
         keys = (key.split("/") for key in self._log.state.snapshot(f"{PREFIX}groups/"))
         return [(address, bytes.fromhex(tag)) for *_, address, tag in keys]
+
+    def runners(self, consumer: str) -> list[Identity]:
+        """The nodes that have ever joined the producer group of a consumer, on any route."""
+        group = consumer_group_name(consumer)
+        runners: dict[str, Identity] = {}
+        for key, saved in self._log.state.snapshot(f"{PREFIX}groups/").items():
+            *_, address, tag = key.split("/")
+            memberships = GROUPS_RECORD.decode(saved.value).memberships if group in saved.value else []
+            is_member = any(membership.group == group for membership in memberships)
+            if is_member and (writer := self.writer(address, bytes.fromhex(tag))) is not None:
+                runners[tag] = Identity.parse(writer.identity)
+        return list(runners.values())
 
     def capacity_bytes(self) -> int:
         """What the broker could hold when that was measured last; 0 if it never was."""
