@@ -69,7 +69,7 @@ def _describe(rule: access.Rule) -> str:  # noqa: C901, PLR0912 - one case for e
             return "is the serving node"
         case access.Voter():
             return "is a voter"
-        case access.LinkNode():
+        case access.RunsLinks():
             return "may run the links"
         case access.HoldsAnyGrant():
             return "holds any grant"

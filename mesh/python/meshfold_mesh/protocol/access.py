@@ -27,13 +27,13 @@ __all__ = (
     "HoldsAnyGrant",
     "Itself",
     "Leads",
-    "LinkNode",
     "Objects",
     "OnConsumer",
     "OnRoutes",
     "Owns",
     "ReadsKeys",
     "Rule",
+    "RunsLinks",
     "SeesRoutes",
     "Stored",
     "StoredObject",
@@ -102,7 +102,7 @@ class Voter:
 
 
 @dataclass(frozen=True)
-class LinkNode:
+class RunsLinks:
     """The sender may run the links to other sites."""
 
 
@@ -212,7 +212,7 @@ class ChangesKey:
 class Either:
     """One of two rules holds."""
 
-    first: Itself | Voter | LinkNode | Holds | Owns
+    first: Itself | Voter | RunsLinks | Holds | Owns
     second: Rule
     #: whether the error is that of the first rule if neither holds, and not that of the second
     reports_first: bool = False
@@ -229,7 +229,7 @@ class When:
 Rule: TypeAlias = (
     Itself
     | Voter
-    | LinkNode
+    | RunsLinks
     | HoldsAnyGrant
     | Holds
     | Administers

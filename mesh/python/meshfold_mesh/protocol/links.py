@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 
 from meshfold_core.model.registry import Action
-from meshfold_mesh.protocol.access import Access, Administers, Holds, LinkNode, OnRoutes
+from meshfold_mesh.protocol.access import Access, Administers, Holds, OnRoutes, RunsLinks
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX, TypedValue
@@ -288,24 +288,24 @@ LINK_WITHDRAW: Final = _call(
 LINK_SITES: Final = _call(
     "link_sites", Empty, SiteList, access=Access(Holds(Action.META_READ, "see the other sites"))
 )
-LINK_PLAN: Final = _call("link_plan", LinkPlanQuery, LinkPlan, access=Access(LinkNode()))
+LINK_PLAN: Final = _call("link_plan", LinkPlanQuery, LinkPlan, access=Access(RunsLinks()))
 LINK_ADMIT: Final = _call(
-    "link_admit", AdmitSite, SiteRow, access=Access(LinkNode(), scope="The site must have a valid token")
+    "link_admit", AdmitSite, SiteRow, access=Access(RunsLinks(), scope="The site must have a valid token")
 )
-LINK_REVOCATIONS: Final = _call("link_revocations", SiteQuery, SignedRevocations, access=Access(LinkNode()))
+LINK_REVOCATIONS: Final = _call("link_revocations", SiteQuery, SignedRevocations, access=Access(RunsLinks()))
 LINK_REVOKED: Final = _call(
     "link_revoked",
     ReportRevocations,
     Empty,
-    access=Access(LinkNode(), scope="That site must have signed the statement"),
+    access=Access(RunsLinks(), scope="That site must have signed the statement"),
 )
 #: These two carry a `SiteVoters` statement, which revokes former voters.
-LINK_VOTERS: Final = _call("link_voters", Empty, SignedRevocations, access=Access(LinkNode()))
+LINK_VOTERS: Final = _call("link_voters", Empty, SignedRevocations, access=Access(RunsLinks()))
 LINK_VOTERS_CHANGED: Final = _call(
     "link_voters_changed",
     ReportRevocations,
     Empty,
-    access=Access(LinkNode(), scope="That site must have signed the statement"),
+    access=Access(RunsLinks(), scope="That site must have signed the statement"),
 )
 
 LINK_SHOW: Final = _call(

@@ -13,7 +13,7 @@ import msgspec
 
 from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.protocol.access import Access, LinkNode, OnRoutes
+from meshfold_mesh.protocol.access import Access, OnRoutes, RunsLinks
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
 from meshfold_mesh.protocol.store import EXPIRED_WRITERS_MAX
 from meshfold_mesh.protocol.supersessions import STATE_ID_BYTES, Supersession
@@ -97,7 +97,7 @@ SITE_STATEMENT: Final = Call(
     repeatable=True,
     changes_mesh=True,
     access=Access(
-        LinkNode(),
+        RunsLinks(),
         OnRoutes(Action.OWN, "mirror"),
         scope="A voter of that site must have signed the statement",
     ),

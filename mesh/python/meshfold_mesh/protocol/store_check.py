@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_core.model.registry import Action
-from meshfold_mesh.protocol.access import Access, Administers, Either, LinkNode, OnRoutes
+from meshfold_mesh.protocol.access import Access, Administers, Either, OnRoutes, RunsLinks
 from meshfold_mesh.protocol.call import Call, Count, Record
 from meshfold_mesh.protocol.paging import RouteName
 from meshfold_mesh.protocol.store import Retention
@@ -78,7 +78,7 @@ DURABLE_CHECK: Final = Call(
     repeatable=True,
     changes_mesh=False,
     access=Access(
-        Either(LinkNode(), Administers("check the store")),
+        Either(RunsLinks(), Administers("check the store")),
         OnRoutes(Action.OWN, "entries.route"),
         scope="Only mirrors on which the sender holds `OWN`",
     ),

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from meshfold_core.model.registry import Action
-from meshfold_mesh.protocol.access import Access, Administers, Holds, LinkNode
+from meshfold_mesh.protocol.access import Access, Administers, Holds, RunsLinks
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import FormatLevel, Name
 from meshfold_mesh.protocol.policy import SignedChange
@@ -104,5 +104,5 @@ UPGRADE_SITE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
-    access=Access(LinkNode()),
+    access=Access(RunsLinks()),
 )

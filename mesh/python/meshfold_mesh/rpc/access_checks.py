@@ -37,12 +37,12 @@ from meshfold_mesh.protocol.access import (
     HoldsAnyGrant,
     Itself,
     Leads,
-    LinkNode,
     OnConsumer,
     OnRoutes,
     Owns,
     ReadsKeys,
     Rule,
+    RunsLinks,
     SeesRoutes,
     Stored,
     StoredObject,
@@ -110,7 +110,7 @@ class AccessChecks:
                     raise GrantDenied(what, principal=sender.name, action="", route="")
             case Voter():
                 self._trust.require_voter(sender)
-            case LinkNode():
+            case RunsLinks():
                 self._require_link_node(sender)
             case HoldsAnyGrant():
                 if not (self._me.is_ours(sender) or book.grants_of(sender.tag)):

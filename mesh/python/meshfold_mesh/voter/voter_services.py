@@ -259,7 +259,9 @@ class VoterServices:
         from meshfold_mesh.voter.links.site_handlers import SiteHandlers
         from meshfold_mesh.voter.links.statement_handlers import StatementHandlers
 
-        clock, trust, audit = self._parts.me.clock, self._parts.trust, self._parts.diagnostics.audit
+        clock = self._parts.me.clock
+        trust = self._parts.trust
+        audit = self._parts.diagnostics.audit
         sites = SiteHandlers(
             clock, trust.book, audit, self.control, self._parts.me.budgets, trust.known_voters
         )

@@ -250,8 +250,8 @@ class ConsumerRecords:
         """See `PendingCommand.is_superseded`."""
         state = record.producer + record.progress.state_id
         outputs = self._catalog.outputs(record) if record.token else []
-        found = (self._supersessions.of_address(address.text).get(state) for address in outputs)
-        is_superseded = any(known is not None and known.superseded_ns < NEVER for known in found)
+        entries = (self._supersessions.of_address(address.text).get(state) for address in outputs)
+        is_superseded = any(known is not None and known.superseded_ns < NEVER for known in entries)
         return is_superseded and self._retired_runners(record.name) > 0
 
     def _expired_ns(self, reader: Identity, inputs: Sequence[Address]) -> int:
