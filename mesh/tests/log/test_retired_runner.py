@@ -153,5 +153,7 @@ async def test_status_names_a_damaged_checkpoint_and_a_rewind_repairs_it(
     await kiln.publish(CELSIUS, 3)
     await mesh.until(lambda: 3 in paged)
     await mesh.advance("15s")
-    assert [event.value for event in await mesh.node("pager").history(ALARMS)] == [1, 2, 3]
+    pager = mesh.node("pager")
+    assert pager is not None
+    assert [event.value for event in await pager.history(ALARMS)] == [1, 2, 3]
     assert "consumer alarm" not in (await mesh.command("status", check=False)).out

@@ -134,6 +134,7 @@ def test_a_call_without_a_valid_declaration_cannot_be_created() -> None:
 async def test_the_voters_write_no_record_that_nobody_pays_for(simulated_mesh: SimulatedMesh) -> None:
     await simulated_mesh.start("panel")
     hub = simulated_mesh.node("hub")
+    assert hub is not None
     control = parts_of(hub).voter.control
     assert control is not None
     log = control.log
