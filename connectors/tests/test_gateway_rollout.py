@@ -234,7 +234,7 @@ async def test_a_member_cannot_forge_replay_or_read_a_file(mesh: SimulatedMesh, 
         await thief.admin.query(RULES_APPLY, RulesText(RULES, {"gateway.toml": FILE}))
     with pytest.raises(GrantDenied):
         await thief.admin.query(GATEWAY_CHECK, older.content, node="site-1")
-    with pytest.raises(FrameRejected):
+    with pytest.raises(GrantDenied):
         await thief.admin.query(GATEWAY_CHANGED, NOTHING, node="site-1")
     assert await fleet.scaled("site-1") == 3.0
 
