@@ -13,7 +13,20 @@ import msgspec
 
 from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.protocol.access import (
+    Access,
+    ControlsConsumer,
+    Derived,
+    Either,
+    Holds,
+    HoldsAnyGrant,
+    OnConsumer,
+    UsesStore,
+    Voter,
+    When,
+)
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Name, Text
 from meshfold_mesh.protocol.paging import Page
@@ -171,7 +184,8 @@ class TaskProgress(Record, frozen=True):
     caught_up: bool = False
     #: the last command in its checkpoint
     command: CommandResult = CommandResult()
-    #: in a report to the voters: the tags of the routes that it publishes on
+    #: in a report to the voters: the tags of the routes that it publishes on. The voters ignore those for
+    #: which they have not authorised its node; see `StoreCatalog.outputs`
     outputs: Annotated[
         list[Annotated[bytes, msgspec.Meta(max_length=8)]], msgspec.Meta(max_length=OUTPUTS_MAX)
     ] = []
@@ -243,6 +257,11 @@ class PendingCommand(Record, frozen=True):
     awaits_upstream: bool = False
     #: those of its inputs
     supersessions: Supersessions = {}
+    #: in a response to `consumer_pending`: the retired nodes that could store outputs of the consumer
+    retired_runners: Count = 0
+    #: in a response to `consumer_register`: whether there are such nodes, and the results of the task's
+    #: current state are recorded as superseded
+    is_superseded: bool = False
 
 
 class ListTasks(Record, frozen=True):
@@ -452,6 +471,10 @@ class ChangedDeadLetters(Record, frozen=True):
     shared: tuple[Count, Count, Count] = (0, 0, 0)
 
 
+def _inputs_of(task: RegisterTask) -> list[str]:
+    return [count.route for count in TASK_PROGRESS.decode_untrusted(task.progress, "format").inputs]
+
+
 CONSUMER_REGISTER: Final = Call(
     "consumer_register",
     RegisterTask,
@@ -460,6 +483,12 @@ CONSUMER_REGISTER: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(
+        When("token", OnConsumer("name")),
+        UsesStore(Derived("the inputs in `progress`", _inputs_of)),
+        scope="A task without failover is stored under the sender's name. Its outputs are only "
+        "routes of which the sender is a writer",
+    ),
 )
 CONSUMER_PENDING: Final = Call(
     "consumer_pending",
@@ -469,6 +498,7 @@ CONSUMER_PENDING: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(When("failover", OnConsumer("name")), scope="Without failover, only a task of the sender"),
 )
 CONSUMER_TASKS: Final = Call(
     "consumer_tasks",
@@ -478,6 +508,7 @@ CONSUMER_TASKS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(OnConsumer("name")),
 )
 CONSUMER_MOVE: Final = Call(
     "consumer_move",
@@ -487,6 +518,11 @@ CONSUMER_MOVE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(
+        OnConsumer("task.name"),
+        UsesStore(Derived("the inputs in `task`", lambda move: _inputs_of(move.task))),
+        scope="Only from and to the sender's disk",
+    ),
 )
 CONSUMER_LIST: Final = Call(
     "consumer_list",
@@ -496,6 +532,7 @@ CONSUMER_LIST: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="Only consumers whose inputs the sender may read, or that it may control"),
 )
 CONSUMER_COMMAND: Final = Call(
     "consumer_command",
@@ -505,6 +542,10 @@ CONSUMER_COMMAND: Final = Call(
     timeout_s=5.0,
     repeatable=False,
     changes_mesh=True,
+    access=Access(
+        ControlsConsumer("consumer.name", "{action}"),
+        scope="A rewind reaches only the consumers downstream that the sender may control, too",
+    ),
 )
 CONSUMER_CANCEL: Final = Call(
     "consumer_cancel",
@@ -514,6 +555,7 @@ CONSUMER_CANCEL: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(ControlsConsumer("name", "cancel the command of")),
 )
 CONSUMER_UNREGISTER: Final = Call(
     "consumer_unregister",
@@ -523,6 +565,7 @@ CONSUMER_UNREGISTER: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(ControlsConsumer("name", "unregister")),
 )
 CONSUMER_PRODUCER: Final = Call(
     "consumer_producer",
@@ -532,6 +575,9 @@ CONSUMER_PRODUCER: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        HoldsAnyGrant("see who runs a consumer"), scope="The task is named only if the sender may list it"
+    ),
 )
 CONSUMER_SHOW: Final = Call(
     "consumer_show",
@@ -541,6 +587,15 @@ CONSUMER_SHOW: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        Either(
+            Holds(Action.META_READ | Action.KEY_ADMIN, "see consumers"),
+            OnConsumer(Derived("of each task", lambda show: [name for name, _ in show.tasks])),
+            reports_first=True,
+        ),
+        scope="Only tasks that the sender may list. Dead letters need control of it, and their values"
+        " `PAYLOAD_OPEN`",
+    ),
 )
 CONSUMER_SYNC: Final = Call(
     "consumer_sync",
@@ -550,6 +605,7 @@ CONSUMER_SYNC: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(Either(Voter(), ControlsConsumer("name", "move"))),
 )
 CONSUMER_ACCEPT: Final = Call(
     "consumer_accept",
@@ -559,6 +615,7 @@ CONSUMER_ACCEPT: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(ControlsConsumer("name", "accept the gaps of")),
 )
 CONSUMER_LETTERS: Final = Call(
     "consumer_letters",
@@ -568,4 +625,5 @@ CONSUMER_LETTERS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    access=Access(ControlsConsumer("name", "{action} the dead letters of")),
 )

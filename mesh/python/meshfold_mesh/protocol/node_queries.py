@@ -6,8 +6,10 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from meshfold_core.model.registry import Action
 from meshfold_core.query.commands import DEADLINE_MS, PAGE_ROWS
 from meshfold_core.query.rows import QueryResponse
+from meshfold_mesh.protocol.access import Access, Administers, Either, HoldsAnyGrant, Itself, OnRoutes
 from meshfold_mesh.protocol.call import Call, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Int64, Measure, Name, Text
 
@@ -268,6 +270,9 @@ GRAPH: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        scope="Each command needs the action that it declares. The response has only what the sender may read"
+    ),
 )
 LATEST: Final = Call(
     "latest",
@@ -278,6 +283,9 @@ LATEST: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+    access=Access(
+        Either(Itself(), OnRoutes(Action.PAYLOAD_OPEN, "route")), scope="The limits of the grant apply"
+    ),
 )
 PREVIEWS: Final = Call(
     "previews",
@@ -289,6 +297,7 @@ PREVIEWS: Final = Call(
     changes_mesh=False,
     about_routes=True,
     work=1000,
+    access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )
 #: A node responds based on the grants that it knows. A voter knows all grants.
 EXPLAIN: Final = Call(
@@ -299,6 +308,9 @@ EXPLAIN: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        HoldsAnyGrant("query this mesh"), scope="A query about another member needs `KEY_ADMIN` on `route`"
+    ),
 )
 REFUSALS: Final = Call(
     "refusals",
@@ -308,6 +320,7 @@ REFUSALS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )
 EXCEPTIONS: Final = Call(
     "exceptions",
@@ -317,9 +330,20 @@ EXCEPTIONS: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(
+        HoldsAnyGrant("query this mesh"),
+        scope="It is denied unless the sender may read the values of all routes",
+    ),
 )
 AUDIT: Final = Call(
-    "audit", AuditQuery, AuditTail, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "audit",
+    AuditQuery,
+    AuditTail,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    access=Access(Either(Itself(), Administers("read the audit log"))),
 )
 DURABLE_OFFSET: Final = Call(
     "durable_offset",
@@ -329,4 +353,5 @@ DURABLE_OFFSET: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=False,
+    access=Access(scope="The response is empty unless the sender holds `OWN` on `route`"),
 )

@@ -18,7 +18,6 @@ from msgspec import structs
 from meshfold_core.errors import ConfigError, VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.grants import GrantRow
@@ -83,7 +82,6 @@ class RuleHandlers:
 
         :raises ConfigError: if that is not kept
         """
-        require_admin(self._book, sender, "see the rules")
         newest = self._rules.revision
         revision = newest if request.revision is None else self._rules.find(request.revision)
         if revision is None:
@@ -96,7 +94,6 @@ class RuleHandlers:
 
     async def plan(self, sender: Identity, request: RulesText) -> RulesPlan:
         """Handle `rules_plan`: what applying a text would change. Raises the same errors as `parse_rules`."""
-        require_admin(self._book, sender, "plan rules")
         async with self._deciding:
             plan = await self._plan(sender, parse_rules(request.text), request.files)
             if plan.differs:
@@ -111,7 +108,6 @@ class RuleHandlers:
         :raises ConfigError: in the same cases as `parse_rules`
         :raises VersionConflict: if the text was planned, and the mesh has changed since
         """
-        require_admin(self._book, sender, "apply rules")
         async with self._deciding:
             rules = parse_rules(request.text)
             closed = rules.closed or self._rules.revision.closed

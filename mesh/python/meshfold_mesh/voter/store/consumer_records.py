@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from meshfold_consensus.elections import PREFIX as ELECTIONS
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.address import Address
@@ -22,17 +23,18 @@ from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.entry import ProducerId
 from meshfold_mesh.member.audit_log import AuditLog
-from meshfold_mesh.member.authorization import administers, require_action
+from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.consumer_names import (
     TaskName,
     allow_running,
     consumer_pattern,
     may_list_consumer,
     require_consumer_control,
-    require_consumer_grant,
 )
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.access import StoredObject
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
@@ -82,7 +84,7 @@ from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.store_catalog import PREFIX, TASK_RECORD, StoreCatalog, TaskRecord, task_key
 from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
-from meshfold_security import GrantStore, Identity
+from meshfold_security import Identity
 
 __all__ = ("ConsumerRecords",)
 
@@ -114,7 +116,6 @@ class ConsumerRecords:
     """Serves the queries about consumers on the leading voter.
 
     :param fingerprint: that of the mesh
-    :param require: returns the address of a route if a member may take an action on it, and raises otherwise
     :param store_statement: see `StreamMonitor.store_statement`
     """
 
@@ -122,13 +123,12 @@ class ConsumerRecords:
         self,
         *,
         fingerprint: str,
-        book: GrantStore,
+        trust: MeshTrust,
         audit: AuditLog,
         handlers: Handlers,
         log: RaftLog,
         rules: RulesLog,
         quotas: RecordQuotas,
-        require: Callable[[Identity, Action, str], Address],
         stored: StoredRoutes,
         catalog: StoreCatalog,
         supersessions: SupersessionRecords,
@@ -136,12 +136,12 @@ class ConsumerRecords:
         request_work: RequestWork,
     ) -> None:
         self._fingerprint = fingerprint
-        self._book = book
+        self._trust = trust
+        self._book = trust.book
         self._audit = audit
         self._log = log
         self._rules = rules
         self._quotas = quotas
-        self._require = require
         self._stored = stored
         self._catalog = catalog
         self._supersessions = supersessions
@@ -153,9 +153,9 @@ class ConsumerRecords:
         handlers.serve(CONSUMER_TASKS, self._set_tasks)
         handlers.serve(CONSUMER_MOVE, self._move)
         handlers.serve(CONSUMER_LIST, self._list)
-        handlers.serve(CONSUMER_COMMAND, self._submit)
-        handlers.serve(CONSUMER_CANCEL, self._cancel)
-        handlers.serve(CONSUMER_UNREGISTER, self._unregister)
+        handlers.serve(CONSUMER_COMMAND, self._submit, lookup=self._lookup)
+        handlers.serve(CONSUMER_CANCEL, self._cancel, lookup=self._lookup)
+        handlers.serve(CONSUMER_UNREGISTER, self._unregister, lookup=self._lookup)
         handlers.serve(CONSUMER_PRODUCER, self._find_producer)
 
     def _command(self, key: str) -> ConsumerCommand | None:
@@ -174,11 +174,8 @@ class ConsumerRecords:
         consumer_pattern(name.consumer)
         progress = TASK_PROGRESS.decode_untrusted(query.progress, "format")
         self._request_work.add(sender, INPUT_WORK * len(progress.inputs))
-        if query.token:
-            require_consumer_grant(self._book, sender, name.consumer, Action.OWN)
         inputs = [
-            msgspec.structs.replace(count, route=self._require(sender, Action.META_READ, count.route).text)
-            for count in progress.inputs
+            msgspec.structs.replace(count, route=Address.parse(count.route).text) for count in progress.inputs
         ]
         group = consumer_group(self._fingerprint, name.consumer) if query.token else b""
         return TaskRecord(
@@ -214,7 +211,8 @@ class ConsumerRecords:
         record = self._checked(sender, query)
         key = task_key(record.name, "" if record.token else record.node, record.task)
         known = await self._log.get(TASKS + key)
-        if known is not None and TASK_RECORD.decode(known.value).token > record.token:
+        is_behind = known is not None and TASK_RECORD.decode(known.value).token > record.token
+        if is_behind and not self._has_newest_lease(record):
             # Another node has taken over.
             return PendingCommand(None)
         record = self._continued(key, record)
@@ -237,7 +235,24 @@ class ConsumerRecords:
                 return PendingCommand(None, awaits_upstream=True, supersessions=supersessions)
             expired_ns = self._expired_ns(sender, inputs)
             command = msgspec.structs.replace(command, end_ns=time.time_ns(), expired_ns=expired_ns)
-        return PendingCommand(command, supersessions=supersessions)
+        is_superseded = command is None and self._is_superseded(record)
+        return PendingCommand(command, supersessions=supersessions, is_superseded=is_superseded)
+
+    def _has_newest_lease(self, record: TaskRecord) -> bool:
+        """Return whether the election of a task has issued no later token. A higher one is then forged."""
+        lease = self._log.state.values.get(ELECTIONS + TaskName(record.name, record.task).election)
+        return lease is not None and lease.version == record.token
+
+    def _retired_runners(self, consumer: str) -> int:
+        return sum(map(self._trust.is_retired, self._catalog.runners(consumer)))
+
+    def _is_superseded(self, record: TaskRecord) -> bool:
+        """See `PendingCommand.is_superseded`."""
+        state = record.producer + record.progress.state_id
+        outputs = self._catalog.outputs(record) if record.token else []
+        entries = (self._supersessions.of_address(address.text).get(state) for address in outputs)
+        is_superseded = any(known is not None and known.superseded_ns < NEVER for known in entries)
+        return is_superseded and self._retired_runners(record.name) > 0
 
     def _expired_ns(self, reader: Identity, inputs: Sequence[Address]) -> int:
         times_ns = (
@@ -270,9 +285,8 @@ class ConsumerRecords:
             for state_id in known.state_ids
         }
         states[record.producer + record.state_ids[-1]] = Supersession(recomputed_ns=since_ns)
-        for tag in record.progress.outputs:
-            address = self._catalog.by_tag.get(tag)
-            if address and address.site is None and await self._supersessions.add(address.text, states):
+        for address in self._catalog.outputs(record):
+            if await self._supersessions.add(address.text, record.node, states):
                 await self._store_statement(address.text)
 
     async def readers_of(self, address: Address) -> list[TaskRecord]:
@@ -291,11 +305,20 @@ class ConsumerRecords:
     async def _topology(self, sender: Identity) -> ConsumerTopology:
         values = await self._values("")
         await self._request_work.throttle(sender, SCAN_WORK * len(values))
-        return ConsumerTopology(map(TASK_RECORD.decode, values.values()), self._catalog.by_tag)
+        return ConsumerTopology(map(TASK_RECORD.decode, values.values()), self._catalog.outputs)
 
     def _commands_of(self, topology: ConsumerTopology, consumer: ConsumerKey) -> list[ConsumerCommand]:
         keys = (task_key(*consumer, task.task) for task in topology.tasks[consumer])
         return list(filter(None, map(self._command, keys)))
+
+    def _current_outputs(self, task: TaskRecord) -> list[Address]:
+        """Return the outputs of a task, or none if its node is retired."""
+        outputs = self._catalog.outputs(task)
+        writer = self._catalog.writer(outputs[0].text, bytes.fromhex(task.node_id)) if outputs else None
+        return [] if writer is None or self._trust.is_retired(Identity.parse(writer.identity)) else outputs
+
+    def _is_recomputing(self, task: TaskRecord) -> bool:
+        return task.may_supersede and task.progress.is_recomputing and bool(self._current_outputs(task))
 
     async def _awaits_upstream(self, sender: Identity, record: TaskRecord, command: ConsumerCommand) -> bool:
         """Return whether a pipeline that writes an input of a task has yet to store recomputed results.
@@ -310,7 +333,7 @@ class ConsumerRecords:
             for consumer, tasks in topology.tasks.items()
             if consumer != (record.name, "" if record.token else record.node)
             and (
-                any(task.may_supersede and task.progress.is_recomputing for task in tasks)
+                any(map(self._is_recomputing, tasks))
                 or (
                     command.follows_upstream
                     and any(not other.is_forward for other in self._commands_of(topology, consumer))
@@ -321,19 +344,17 @@ class ConsumerRecords:
         return topology.is_written_by(inputs, rewinding)
 
     async def _pending(self, sender: Identity, query: PendingQuery) -> PendingCommand:
-        if query.failover:
-            require_consumer_grant(self._book, sender, query.name, Action.OWN)
         key = task_key(query.name, "" if query.failover else sender.name, query.task)
         await self._log.get(COMMANDS + key)
+        retired = self._retired_runners(query.name) if query.failover else 0
         if (command := self._command(key)) is None or command.is_downstream:
-            return PendingCommand(None)
+            return PendingCommand(None, retired_runners=retired)
         saved = self._log.state.values.get(TASKS + key)
         inputs = [] if saved is None else list(map(parse_address, TASK_RECORD.decode(saved.value).routes))
         command = msgspec.structs.replace(command, expired_ns=self._expired_ns(sender, inputs))
-        return PendingCommand(command, supersessions=self._supersessions.of(inputs))
+        return PendingCommand(command, supersessions=self._supersessions.of(inputs), retired_runners=retired)
 
     async def _set_tasks(self, sender: Identity, query: SetTasks) -> Empty:
-        require_consumer_grant(self._book, sender, query.name, Action.OWN)
         values = await self._values(task_key(query.name, "", ""))
         async with self._changing_commands:
             if (waiting := next(filter(self._command, values), None)) is not None:
@@ -385,7 +406,6 @@ class ConsumerRecords:
     async def _move(self, sender: Identity, query: MoveTask) -> Empty:
         name = query.task.name
         token = query.task.token
-        require_consumer_grant(self._book, sender, name, Action.OWN)
         to_disk = query.to == "disk"
         record = self._checked(sender, msgspec.structs.replace(query.task, token=0 if to_disk else token))
         async with self._changing_commands:
@@ -493,37 +513,31 @@ class ConsumerRecords:
                 yield passed, state
 
     async def _find_producer(self, sender: Identity, query: FindProducer) -> ProducingTask:
-        if not self._book.grants_of(sender.tag):
-            require_action(self._book, sender, Action.META_READ, "see who runs a consumer")
         for value in (await self._values("")).values():
             if query.producer in value and (record := TASK_RECORD.decode(value)).producer == query.producer:
                 task = TaskName(record.name, record.task).text if self._may_list(sender, record) else ""
                 return ProducingTask(record.node, record.node_id, task)
         return ProducingTask()
 
+    async def _lookup(self, query: SubmitCommand | ConsumerName) -> StoredObject:
+        consumer = query.consumer if isinstance(query, SubmitCommand) else query
+        if not consumer.node:
+            return StoredObject(has_failover=True)
+        return StoredObject(_inputs_of(await self._tasks_of(consumer)), unknown=_unknown(consumer))
+
+    async def _tasks_of(self, consumer: ConsumerName) -> dict[str, TaskRecord]:
+        values = await self._values(task_key(consumer.name, consumer.node, ""))
+        if not values:
+            raise _unknown(consumer)
+        return {key: TASK_RECORD.decode(value) for key, value in values.items()}
+
     async def _controlled(
         self, sender: Identity, consumer: ConsumerName, action: str, *, is_dry_run: bool = False
     ) -> dict[str, TaskRecord]:
-        """Return the tasks of a consumer by their keys, if the sender may change it."""
-        if not consumer.node:
-            require_consumer_control(self._book, sender, consumer.name, (), action, failover=True)
-        values = await self._values(task_key(consumer.name, consumer.node, ""))
-        records = {key: TASK_RECORD.decode(value) for key, value in values.items()}
-        fix = "`meshfold consumer ls` lists all"
-        unknown = WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
-        if not records:
-            raise unknown
-        routes = sorted({route for record in records.values() for route in record.routes})
-        try:
-            if consumer.node:
-                require_consumer_control(self._book, sender, consumer.name, routes, action, failover=False)
-        except GrantDenied:
-            if may_list_consumer(self._book, sender, consumer.name, routes):
-                raise
-            # A denial would reveal that the consumer exists, and what it reads.
-            raise unknown from None
+        """Return the tasks of a consumer by their keys, and audit the command."""
+        records = await self._tasks_of(consumer)
         if not is_dry_run:
-            self._audit_command(sender, action, (consumer.name, consumer.node), routes)
+            self._audit_command(sender, action, (consumer.name, consumer.node), _inputs_of(records))
         return records
 
     def _audit_command(self, sender: Identity, action: str, consumer: ConsumerKey, routes: list[str]) -> None:
@@ -548,7 +562,9 @@ class ConsumerRecords:
             downstream = Downstream()
             corrections: dict[str, ConsumerCommand] = {}
             if is_backward and any(record.kind == "pipeline" for record in readers.values()):
-                await self._supersessions.require_room()
+                await self._supersessions.require_room(
+                    [(task.node, route) for task in readers.values() for route in self._current_outputs(task)]
+                )
                 downstream, corrections = await self._plan_downstream(sender, query)
             # Nothing is awaited, so all partitions get the same end of the inputs.
             commands = {key: self._resolved(query, key, record) for key, record in readers.items()}
@@ -636,6 +652,15 @@ class ConsumerRecords:
             await self._log.delete(COMMANDS + key)
             await self._log.delete(TASKS + key)
         return NOTHING
+
+
+def _unknown(consumer: ConsumerName) -> WiringError:
+    fix = "`meshfold consumer ls` lists all"
+    return WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
+
+
+def _inputs_of(records: Mapping[str, TaskRecord]) -> list[str]:
+    return sorted({route for record in records.values() for route in record.routes})
 
 
 def _count(passed: InputCount, state: RouteState) -> InputCount:

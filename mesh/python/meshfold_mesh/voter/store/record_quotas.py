@@ -1,6 +1,6 @@
 """Limits the voters' memory that each member can fill with records.
 
-The records are those of its routes, writers, readers and tasks. Each is charged to an *account*: a member
+The records are those of its routes, writers, tasks and rewinds. Each is charged to an *account*: a member
 together with its replicas, or `@SITE` for the routes of another site. An account may use half of the bytes,
 routes and readers that the other accounts leave free. A member without a role gets fewer bytes. The
 declarations of live routes have a budget of their own, so that they cannot displace durable routes.
@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Generator
 from typing import Final, NamedTuple
 
+from meshfold_consensus import Command, Op
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.protocol.limits import (
@@ -23,10 +24,12 @@ from meshfold_mesh.protocol.limits import (
     LIVE_RECORD_BYTES,
     NO_ROLE_RECORD_BYTES,
     RECORD_BYTES,
+    REWIND_RECORD_BYTES,
     ROUTES,
 )
 from meshfold_mesh.protocol.replicas import member_of
-from meshfold_mesh.protocol.site_names import account_of
+from meshfold_mesh.protocol.site_names import account_of, is_mirror
+from meshfold_mesh.voter.state.record_payers import Payer, kind_of
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.store_catalog import (
     GROUPS_RECORD,
@@ -53,7 +56,7 @@ WRITER_BYTES: Final = 4096
 
 class _Charge(NamedTuple):
     account: str
-    #: `bytes`, `live`, `routes` or `readers`
+    #: a key of `RecordQuotas._budgets`
     resource: str
     amount: int
 
@@ -81,6 +84,9 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
     if kind == "groups":
         node = GROUPS_RECORD.decode(value).node
         return [_Charge(account_for(name.rpartition("/")[0], node), "bytes", len(key) + len(value))]
+    if kind == "superseded":
+        address, _, account = name.rpartition("/")
+        return [_Charge(account, "site rewinds" if is_mirror(address) else "rewinds", len(key) + len(value))]
     if kind == "consumer":
         task = TASK_RECORD.decode(value)
         member = member_of(task.node)
@@ -101,9 +107,25 @@ class RecordQuotas:
             "live": budgets.create(LIVE_RECORD_BYTES),
             "routes": budgets.create(ROUTES),
             "readers": budgets.create(CONSUMERS),
+            "rewinds": budgets.create(REWIND_RECORD_BYTES),
+            "site rewinds": budgets.create(REWIND_RECORD_BYTES),
         }
         self._without_role = budgets.create(NO_ROLE_RECORD_BYTES)
         log.state.observe(PREFIX, lambda key, value, times: self._add(_charges(key, value), times))
+        #: the keys of the records in `reserved`
+        self._reserved = Counter[str]()
+        log.admit = self._admit
+
+    def _admit(self, command: Command) -> contextlib.AbstractContextManager[None]:
+        """Check that a write has a payer, and charge a new record that its writer has not reserved.
+
+        The voters can always update a record, for example to end a membership of an account at its quota.
+        """
+        key = command.key
+        is_charged = command.op is not Op.DELETE and kind_of(key).payer is Payer.ACCOUNT
+        if not is_charged or key in self._log.state.values or key in self._reserved:
+            return contextlib.nullcontext()
+        return self.reserved((key.removeprefix(PREFIX), command.value))
 
     def _add(self, charges: list[_Charge], times: int) -> None:
         for account, resource, amount in charges:
@@ -129,11 +151,18 @@ class RecordQuotas:
         charges = [_Charge(*whose, amount) for whose, amount in growth.items() if amount > 0]
         for charge in charges:
             self._check(charge)
+        keys = Counter(PREFIX + name for name, _ in records)
+        self._reserved += keys
         self._add(charges, 1)
         try:
             yield
         finally:
             self._add(charges, -1)
+            self._reserved -= keys
+
+    def require_rewind(self, account: str, size_bytes: int) -> None:
+        """Raise `TooLarge` unless a member has room for further supersessions of this size."""
+        self._check(_Charge(account, "rewinds", size_bytes))
 
     def _check(self, charge: _Charge) -> None:
         account, resource, amount = charge

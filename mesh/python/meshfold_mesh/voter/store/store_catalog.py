@@ -7,7 +7,7 @@
 | `usage/ADDRESS` | what the route has in the stream |
 | `writer/ADDRESS/TAG` | a node that declared it |
 | `groups/ADDRESS/TAG` | the producer groups that such a node has joined |
-| `superseded/ADDRESS` | see `SupersessionRecords` |
+| `superseded/ADDRESS/ACCOUNT` | see `SupersessionRecords` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `signer/KEY` | a voter that has signed attestations |
 | `voter/TAG` | a voter that has stored entries of its own |
@@ -29,6 +29,7 @@ from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.link_table import for_site
+from meshfold_mesh.protocol.producer_groups import consumer_group_name
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareRoute, Retention, StreamOffset, Writer
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
@@ -351,6 +352,19 @@ class StoreCatalog:
         """The writers of a route, by hex tag."""
         return self._all(f"writer/{address}/", WRITER_RECORD)
 
+    def outputs(self, task: TaskRecord) -> list[Address]:
+        """The durable outputs of a task: the routes that it names, if its node is an authorised writer.
+
+        This is not decided when the task reports, because that may precede the declaration of its outputs.
+        """
+        named = filter(None, map(self.by_tag.get, dict.fromkeys(task.progress.outputs)))
+        return [
+            address
+            for address in named
+            if address.site is None
+            and f"{PREFIX}writer/{address.text}/{task.node_id}" in self._log.state.values
+        ]
+
     def tombstone(self, address: str, tag: bytes) -> Tombstone | None:
         """What the last purge of a route has removed of a writer."""
         return self._get(f"purged/{address}/{tag.hex()}", _TOMBSTONE)
@@ -363,6 +377,18 @@ class StoreCatalog:
         """The address and the writer's tag of each such record."""
         keys = (key.split("/") for key in self._log.state.snapshot(f"{PREFIX}groups/"))
         return [(address, bytes.fromhex(tag)) for *_, address, tag in keys]
+
+    def runners(self, consumer: str) -> list[Identity]:
+        """The nodes that have ever joined the producer group of a consumer, on any route."""
+        group = consumer_group_name(consumer)
+        runners: dict[str, Identity] = {}
+        for key, saved in self._log.state.snapshot(f"{PREFIX}groups/").items():
+            *_, address, tag = key.split("/")
+            memberships = GROUPS_RECORD.decode(saved.value).memberships if group in saved.value else []
+            is_member = any(membership.group == group for membership in memberships)
+            if is_member and (writer := self.writer(address, bytes.fromhex(tag))) is not None:
+                runners[tag] = Identity.parse(writer.identity)
+        return list(runners.values())
 
     def capacity_bytes(self) -> int:
         """What the broker could hold when that was measured last; 0 if it never was."""
@@ -487,11 +513,12 @@ class StoreCatalog:
             if task
             else []
         )
+        rewinds = self._log.state.snapshot(f"{PREFIX}superseded/{address}/")
         for key in (
             *writers,
             *groups,
             *of_task,
-            f"superseded/{address}",
+            *(key.removeprefix(PREFIX) for key in rewinds),
             f"usage/{address}",
             f"route/{address}",
         ):
