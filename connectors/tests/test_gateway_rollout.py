@@ -15,7 +15,7 @@ from meshfold.actors import Effects
 from meshfold.testing import CommandFailed, GatewayApp, SimulatedMesh
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.summary import summary_of
-from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied, WiringError
+from meshfold_core.errors import ConfigError, GrantDenied, WiringError
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.gateways import (
     GATEWAY_CHANGED,

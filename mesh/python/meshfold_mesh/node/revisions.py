@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from meshfold_core.errors import FrameRejected
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.this_node import ThisNode

@@ -203,7 +203,6 @@ class NodeQueries:
         return Trace(newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._me.name))
 
     async def _audit(self, sender: Identity, asked: AuditQuery) -> AuditTail:
-        me = self._me
         await self._diagnostics.audit.flush()
         return await asyncio.to_thread(self._diagnostics.audit.tail, asked.count)
 
