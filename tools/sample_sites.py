@@ -178,7 +178,7 @@ async def poll_sites(mesh: SimulatedMesh, folder: Path, count: int) -> list[obje
     """
     await mesh.apply(write_rules(folder, GATEWAY))
     apps = {f"site-{number + 1}": GatewayApp() for number in range(count)}
-    apps["site-12"] = GatewayApp(allow=Effects(connect=["press.local:502", "panel.local:4222"]))
+    apps["site-12"] = GatewayApp(allow=Effects(connect=["press.local:502"], write=["panel.local:4222"]))
     office, *_ = await mesh.start("office", *apps.items())
     office.on(means, name="report")(lambda mean: None)
     await mesh.advance(READ_S)

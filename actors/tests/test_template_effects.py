@@ -590,7 +590,7 @@ def test_bodies_go_there_and_back_also_after_a_wrong_type_and_a_restart(text: st
 
 
 def test_a_secret_is_no_file_even_within_an_allowed_folder(tmp_path: Path) -> None:
-    effects = Effects(files=[tmp_path], secrets=[tmp_path / "keys", "$TOKEN"])
+    effects = Effects(files=[tmp_path], secrets=[f"{tmp_path}/keys@db:1", "$TOKEN@db:1"])
     (tmp_path / "link").symlink_to(tmp_path / "keys")
     for name in ("keys/token", "link/token"):
         with pytest.raises(EffectDenied, match="secret"):

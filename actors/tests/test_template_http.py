@@ -91,7 +91,9 @@ def test_a_server_speaks_tls_and_takes_a_renewed_certificate(tmp_path: Path) -> 
         listening(net, **files)
     with (
         Graph() as graph,
-        Network(graph, "desk", effects=Effects(listen=["127.0.0.1:*"], secrets=[tmp_path])) as net,
+        Network(
+            graph, "desk", effects=Effects(listen=["127.0.0.1:*"], secrets=[f"{tmp_path}@127.0.0.1:*"])
+        ) as net,
     ):
         address = ("127.0.0.1", int(listening(net, **files).rpartition(":")[2]))
 
@@ -115,19 +117,29 @@ def test_only_listed_secrets_devices_and_servers_are_reached(
     monkeypatch.setenv("TOKEN", "from the environment")
     (tmp_path / "token").write_text("from a file\n")
     (tmp_path / "link").symlink_to("/etc/passwd")
-    effects = Effects(secrets=[tmp_path, "$TOKEN"], devices=["/dev/null"], connect=["gate.local:554"])
-    assert effects.reveal({"$file": str(tmp_path / "token")}) == "from a file"
-    assert effects.reveal({"$env": "TOKEN"}) == "from the environment"
+    secrets = [f"{tmp_path}@db:5432", "$TOKEN@db:*"]
+    effects = Effects(secrets=secrets, devices=["/dev/null"], connect=["gate.local:554"])
+    assert effects.reveal({"$file": str(tmp_path / "token")}, "db:5432") == "from a file"
+    assert effects.reveal({"$env": "TOKEN"}, "DB:1") == "from the environment"
+    for secret, server in (
+        ({"$file": str(tmp_path / "token")}, "db:1"),
+        ({"$env": "TOKEN"}, "gate.local:554"),
+    ):
+        with pytest.raises(EffectDenied, match=f"secrets is not allowed for .*@{server}"):
+            effects.reveal(secret, server)
+    for entry in (str(tmp_path), "$TOKEN", "$TOKEN@db", "@db:1"):
+        with pytest.raises(WiringError, match="has no server"):
+            Effects(secrets=[entry])
     assert (effects.check_device("/dev/null").name, effects.check_connect("gate.local:554")[1]) == (
         "null",
         554,
     )
     for secret in ({"$env": "PATH"}, {"$file": str(tmp_path / "link")}, {"$file": "$TOKEN"}):
         with pytest.raises(EffectDenied, match="secrets"):
-            effects.reveal(secret)
+            effects.reveal(secret, "db:5432")
     for secret in ({}, {"$file": str(tmp_path / "absent")}):
         with pytest.raises(WiringError, match="secret"):
-            effects.reveal(secret)
+            effects.reveal(secret, "db:5432")
     for check, target in (
         (effects.check_path, str(tmp_path / "token")),
         (effects.check_device, "/dev/zero"),

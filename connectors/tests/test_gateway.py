@@ -22,7 +22,8 @@ EXAMPLE = (Path(__file__).parent / "support/mqtt_to_postgres.toml").read_text()
 
 
 def plan_of(folder: Path, text: str, **allowed: Any) -> Plan:
-    settings: dict[str, Any] = {"connect": ["127.0.0.1:*"], "secrets": [folder / "secrets"]} | allowed
+    settings: dict[str, Any] = {"connect": ["127.0.0.1:*"], "write": ["127.0.0.1:*"]}
+    settings |= {"secrets": [f"{folder}/secrets@127.0.0.1:5432"]} | allowed
     return Plan(folder / "line.toml", text.encode(), GatewayEnvironment(Effects(**settings)))
 
 
@@ -31,8 +32,8 @@ def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> 
     assert plan.errors == [] and plan.extras == ["mqtt", "postgres"]
     assert list(plan.needs) == [
         ("connect", "127.0.0.1:1883"),
-        ("secrets", f"{tmp_path}/secrets/database"),
-        ("connect", "127.0.0.1:5432"),
+        ("write", "127.0.0.1:5432"),
+        ("secrets", f"{tmp_path}/secrets/database@127.0.0.1:5432"),
     ]
     assert plan.rules == {
         "publishes": [
@@ -54,7 +55,7 @@ def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> 
         (
             "127.0.0.1:5432",
             "db.local:5432",
-            "sinks.history: the effect connect is not allowed for db.local:5432",
+            "sinks.history: the effect write is not allowed for db.local:5432",
         ),
         ('config.table = "totals"', "", "config.table is missing"),
         ("config.topics", "config.topic", "did you mean topics"),

@@ -225,7 +225,7 @@ async def test_the_saved_version_gets_no_permission_that_has_ended_and_is_not_us
     with pytest.raises(WiringError, match="did you mean level"):
         await simulated_mesh.restart("gateway")
     plant.effects = Effects(
-        connect=["meter.local:502"], files=[plant.folder], secrets=[plant.folder / "offset.txt"]
+        connect=["meter.local:502"], files=[plant.folder], secrets=[f"{plant.folder}/offset.txt@db:1"]
     )
     with pytest.raises(EffectDenied):
         await simulated_mesh.restart("gateway")

@@ -29,7 +29,6 @@ from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.rules.gateways import files_by_role, is_for, variables_of
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_ops import cli
-from meshfold_ops.cli.gateways import require_protected
 
 RULES = """
 [roles.site]
@@ -73,8 +72,9 @@ class Fleet:
     folder: Path
 
     async def start(self, *names: str) -> None:
+        brokers = {name: [f"{name}.local:4222"] for name in names}
         await self.mesh.start(
-            *((name, GatewayApp(allow=Effects(connect=[f"{name}.local:4222"]))) for name in names)
+            *((name, GatewayApp(allow=Effects(connect=own, write=own))) for name, own in brokers.items())
         )
 
     async def run(self, command: str, file: str = FILE, rules: str = RULES) -> tuple[int, str]:
@@ -308,14 +308,6 @@ async def test_a_file_of_the_machine_needs_a_permission_and_one_of_the_rules_doe
         await mesh.until(lambda: node.admin.revisions.running == 2)
     with pytest.raises(CommandFailed, match="tags.csv"):
         await mesh.apply(fleet.folder / "rules.toml")
-
-
-def test_an_allow_list_must_not_include_the_settings(tmp_path: Path) -> None:
-    paths = {"the settings": tmp_path / "meshfold.toml"}
-    require_protected(GatewayEnvironment(Effects(files=[tmp_path / "data"], secrets=["$TOKEN"])), paths)
-    for effects in (Effects(files=[tmp_path]), Effects(secrets=[tmp_path.parent])):
-        with pytest.raises(ConfigError, match="the rules could reach the settings"):
-            require_protected(GatewayEnvironment(effects), paths)
 
 
 def test_an_aggregate_needs_a_field_in_the_schema() -> None:

@@ -76,7 +76,7 @@ class Scales:
 class Table:
     """Stands in for PostgreSQL."""
 
-    reaches = ()
+    reaches = (("connect", "db:5432"),)
     rows: ClassVar[list[mf.Event[Any]]] = []
 
     def __init__(self, url: str = "", password: Secret | None = None, table: str = "") -> None:
@@ -102,7 +102,9 @@ def stand_ins(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def start_gateway(mesh: SimulatedMesh, file: Path) -> mf.Node:
-    environment = plan.GatewayEnvironment(Effects(secrets=[file.parent / "secrets"]))
+    environment = plan.GatewayEnvironment(
+        Effects(write=["db:5432"], secrets=[f"{file.parent}/secrets@db:5432"])
+    )
     return await mesh.start(("gateway", Gateway(file, environment).run))
 
 

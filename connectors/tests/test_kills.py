@@ -58,7 +58,8 @@ class Gateway:
             str(folder / "line.toml"),
             "--node=gateway",
             f"--allow-files={folder}/logs",
-            f"--allow-secrets={folder}/secrets",
+            "--allow-write=127.0.0.1:*",
+            f"--allow-secrets={folder}/secrets@127.0.0.1:*",
         ]
         self._command += ["--allow-connect=127.0.0.1:*", f"--context={bench.mesh.context.path}"]
 

@@ -82,7 +82,11 @@ class Catalog:
             files=[folder / "data"],
             http=["127.0.0.1:*"],
             listen=["127.0.0.1:*", "localhost:*"],
-            secrets=[*tls.values(), *copies.values()],
+            secrets=[
+                f"{path}@{host}:*"
+                for path in (*tls.values(), *copies.values())
+                for host in ("127.0.0.1", "localhost")
+            ],
         )
         self._examples: dict[str, dict[str, Any]] = {
             "join": {"by_key": False},

@@ -59,7 +59,7 @@ def test_a_path_that_leads_out_is_not_opened(allowed: Path) -> None:
         with pytest.raises(EffectDenied):
             Effects(files=[allowed]).open_folder(path, make=True)
     with pytest.raises(EffectDenied, match="contains secrets"):
-        Effects(files=[allowed], secrets=[allowed / "own"]).open_folder(allowed)
+        Effects(files=[allowed], secrets=[f"{allowed}/own@db:1"]).open_folder(allowed)
 
 
 def test_a_file_above_the_limit_is_an_error(allowed: Path) -> None:

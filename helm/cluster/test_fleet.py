@@ -74,7 +74,7 @@ class Release(Centre):
                     "app": "linked_centre:app",
                     "env": [{"name": "PYTHONPATH", "value": "/app"}],
                 },
-                {"name": "recorder", "gateway": {"files": gateway, "allow": {"connect": [database]}}},
+                {"name": "recorder", "gateway": {"files": gateway, "allow": {"write": [database]}}},
                 {"name": "link", "replicas": 1},
             ],
             otel={"endpoint": otlp_url},

@@ -95,7 +95,7 @@ class TwoSites:
         """Install or upgrade the ship with this file."""
         gateway = {
             "files": {"gateway.toml": gateway_file},
-            "allow": {"connect": [SCALES]},
+            "allow": {"connect": [SCALES], "secrets": [f"/etc/meshfold/secrets/scales@{SCALES}"]},
             "existingSecret": "line-7",
         }
         workers = [{"name": "link"}, {"name": "line-7", "gateway": gateway}]

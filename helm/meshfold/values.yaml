@@ -203,9 +203,9 @@ workerDefaults:
   gateway:
     # -- Files of a gateway, by name: `gateway.toml` and the files that it reads. If set, this kind of worker runs as a single pod with a volume, and `app`, `replicas`, `persistence.enabled`, `updateStrategy` and `autoscaling` do not apply.
     files: {}
-    # -- Resources that the gateway may access: lists for `connect`, `listen`, `http`, `devices`, `files` and `secrets`, as in the table `[allow]` of meshfold.toml.
+    # -- Resources that the gateway may access: lists for `connect`, `write`, `listen`, `http`, `devices`, `files` and `secrets`, as in the table `[allow]` of meshfold.toml.
     allow: {}
-    # -- Secret whose entries the gateway file can reference as /etc/meshfold/secrets/KEY.
+    # -- Secret whose entries the gateway file can reference as /etc/meshfold/secrets/KEY. List each with its server in `allow.secrets`.
     existingSecret: ""
   # -- Values that replace those of `image`, for an image with your app.
   image: {}

@@ -226,7 +226,11 @@ def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_p
     def render(text: str) -> dict[str, Any]:
         gateway = {
             "files": {"gateway.toml": text},
-            "allow": {"connect": ["a:1", "b:2"]},
+            "allow": {
+                "connect": ["a:1", "b:2"],
+                "write": ["db:3"],
+                "secrets": ["/etc/meshfold/secrets@db:3"],
+            },
             "existingSecret": "db",
         }
         defaults = {"replicas": 3, "persistence": {"enabled": False}}
@@ -245,10 +249,8 @@ def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_p
     assert {mount["name"] for mount in app["volumeMounts"]} <= volumes
     env = {variable["name"]: variable.get("value") for variable in app["env"]}
     assert env["MESHFOLD_APP"] == "/etc/meshfold/gateway/gateway.toml"
-    assert (env["MESHFOLD_ALLOW_CONNECT"], env["MESHFOLD_ALLOW_SECRETS"]) == (
-        "a:1,b:2",
-        "/etc/meshfold/secrets",
-    )
+    allowed = [env[f"MESHFOLD_ALLOW_{effect}"] for effect in ("CONNECT", "WRITE", "SECRETS")]
+    assert allowed == ["a:1,b:2", "db:3", "/etc/meshfold/secrets@db:3"]
     assert render('name = "b"\n')["StatefulSet"] == objects["StatefulSet"]
 
 

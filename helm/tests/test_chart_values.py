@@ -65,6 +65,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"broker": {"url": "nats://me:s3cret@broker:4222"}}, "broker.url: the URL contains a login"),
     ({"voters": {"app": "kiln.control:app"}}, "'/voters/app': 'kiln.control:app' does not match pattern"),
     ({"extraVolumeMounts": [{"name": "join", "mountPath": "/x"}]}, "the volume join has a join token"),
+    ({"workers": [{"name": "w", "gateway": {"existingSecret": "db"}}]}, "no server may receive"),
     ({"voters": {"replicas": "3"}}, "'/voters/replicas': value must be one of"),
     ({"health": {"port": "8080"}}, "'/health/port': got string, want integer"),
     ({"health": {"port": 80}}, "'/health/port': minimum: got 80, want 1,024"),
@@ -189,6 +190,9 @@ STAGES: dict[str, dict[str, Any]] = {
     "workerDefaults.autoscaling.metrics": {"workerDefaults": {"autoscaling": {"enabled": True}}},
     "workerDefaults.api.insecure": {"workerDefaults": {"app": "api", "api": {"tlsSecret": "certificate"}}},
     "workerDefaults.gateway.allow": GATEWAY,
+    "workerDefaults.gateway.existingSecret": merged(
+        GATEWAY, {"workerDefaults": {"gateway": {"allow": {"secrets": ["/etc/meshfold/secrets@db:5432"]}}}}
+    ),
     "gatewayFiles": {"rules": {"nodes": {}}},
     "links.invite": {"workers": [{"name": "link"}]},
     "links.join": {"workers": [{"name": "link"}]},

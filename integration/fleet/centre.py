@@ -91,7 +91,7 @@ class ProcessMesh(Centre):
         environ = {"PYTHONPATH": str(files), "OTEL_EXPORTER_OTLP_ENDPOINT": otlp_url}
         for name in ("centre-1", "centre-2"):
             self.start(name, environ, "--app", "linked_centre:app")
-        allowed = {"MESHFOLD_ALLOW_CONNECT": database}
+        allowed = {"MESHFOLD_ALLOW_WRITE": database}
         self.start("recorder", environ | allowed, "--app", str(files / "recorder.toml"))
         self.start("link-1", environ)
 

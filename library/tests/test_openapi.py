@@ -83,7 +83,7 @@ def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Service
 
 
 def caller(folder: Path, operation: str = "getOrder", **more: Any) -> Workbench:
-    effects = Effects(files=[folder], http=["127.0.0.1:*"], secrets=["$TOKEN"])
+    effects = Effects(files=[folder], http=["127.0.0.1:*"], secrets=["$TOKEN@127.0.0.1:*"])
     parameters = {
         "document": folder / "orders.yaml",
         "operation": operation,

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from meshfold_core.errors import EffectDenied, WiringError
 from meshfold_core.folder import Folder, open_to_read
 
-__all__ = ("Effects", "split_address", "split_url")
+__all__ = ("Effects", "split_address", "split_secret", "split_url")
 
 _PORTS: Final = {"http": 80, "https": 443}
 _PORT_MAX: Final = 65_535
@@ -41,12 +41,14 @@ class Effects:
         compared by name
     :param listen: addresses on which a server may listen, in the same form
     :param programs: programs that may be started, by the name or path with which they are started
-    :param connect: servers that may be reached by other protocols than HTTP, as `host:port`
-    :param devices: devices that may be opened, such as `/dev/video0`, or folders of them
-    :param secrets: files and folders with passwords and keys, and environment variables as `$NAME`. Templates
-        use them only for authentication. A network can still send any of them to any allowed server,
-        including one that it runs itself
-    :raises WiringError: if one of these is a single string, or an address is not valid
+    :param connect: servers from which sources and cameras may read, as `host:port`
+    :param devices: devices that may be opened for reading, such as `/dev/video0`, or folders of them
+    :param write: servers and devices to which sinks and setpoints may write, in the same forms
+    :param secrets: passwords and keys, each as `SECRET@host:port` with a server for which it may be used.
+        `SECRET` is a file, a folder, or an environment variable as `$NAME`. Repeat it for each further
+        server. The server of the network's own certificate and key is the address on which it listens
+    :raises WiringError: if one of these is a single string, an address is not valid, or a secret has no
+        server
     """
 
     files: Sequence[str | os.PathLike[str]] = ()
@@ -55,20 +57,28 @@ class Effects:
     programs: Sequence[str] = ()
     connect: Sequence[str] = ()
     devices: Sequence[str | os.PathLike[str]] = ()
-    secrets: Sequence[str | os.PathLike[str]] = ()
+    write: Sequence[str] = ()
+    secrets: Sequence[str] = ()
 
     def __post_init__(self) -> None:
-        for name in ("files", "http", "listen", "programs", "connect", "devices", "secrets"):
+        for name in ("files", "http", "listen", "programs", "connect", "devices", "write", "secrets"):
             given = getattr(self, name)
             if isinstance(given, str | os.PathLike) or "" in given:
                 raise WiringError(f"{name} cannot be {given!r}", fix="use a list of names", item=name)
             # Links are resolved now, so that a later link or working directory allows nothing more.
             if name == "files":
                 given = map(os.path.realpath, given)
-            elif name in ("devices", "secrets"):
-                # Their links change when a device is plugged in or a secret is renewed,
-                # so they are resolved at each use.
-                given = (path if str(path).startswith("$") else os.path.abspath(path) for path in given)
+            elif name in ("devices", "write"):
+                # Links change when a device is plugged in or a secret is renewed,
+                # so those are resolved at each use.
+                given = (
+                    own if name == "write" and _is_address(own) else os.path.abspath(own) for own in given
+                )
+            elif name == "secrets":
+                given = (
+                    f"{secret if secret.startswith('$') else os.path.abspath(secret)}@{server}"
+                    for secret, server in map(split_secret, given)
+                )
             object.__setattr__(self, name, tuple(given))
         for address in (*self.http, *self.listen, *self.connect):
             split_address(address)
@@ -81,7 +91,7 @@ class Effects:
         :raises EffectDenied: if that is not within `files`, or is within `secrets`
         """
         real = _within("files", self.files, path)
-        if any(real.is_relative_to(folder) for folder in self._secret_paths()):
+        if self.is_secret(real):
             raise EffectDenied(
                 f"{real!s:.300} is among the secrets, so it cannot be used as a file",
                 fix="keep other files out of the folders of secrets",
@@ -126,34 +136,47 @@ class Effects:
         """
         return _within("devices", [os.path.realpath(allowed) for allowed in self.devices], path)
 
-    def check_secret(self, path: str | os.PathLike[str]) -> Path:
+    def check_secret(self, path: str | os.PathLike[str], server: str) -> Path:
         """Return the absolute path of a file with a secret, without links.
 
-        :raises EffectDenied: if that is not within `secrets`
+        :param server: the `host:port` for which it is used
+        :raises EffectDenied: if `secrets` does not allow that file for that server
+        :raises WiringError: if the server is not `host:port`
         """
-        return _within("secrets", self._secret_paths(), path)
+        return _within("secrets", _real_paths(self._secrets_for(server)), path, f"@{server}")
 
-    def _secret_paths(self) -> list[str]:
-        return [os.path.realpath(allowed) for allowed in self.secrets if not str(allowed).startswith("$")]
+    def is_secret(self, path: str | os.PathLike[str]) -> bool:
+        """Return whether a path leads to a file or a folder within `secrets`, for any server."""
+        real = Path(os.path.realpath(path))
+        return any(real.is_relative_to(folder) for folder in self.secret_paths())
 
-    def reveal(self, secret: Mapping[Any, str]) -> str:
+    def secret_paths(self) -> list[str]:
+        """Return the absolute paths of the files and folders in `secrets`, without links."""
+        return _real_paths([secret for secret, _ in map(split_secret, self.secrets)])
+
+    def _secrets_for(self, server: str) -> list[str]:
+        host, port = split_address(server)
+        return [secret for secret, own in map(split_secret, self.secrets) if _matches(own, host, port)]
+
+    def reveal(self, secret: Mapping[Any, str], server: str) -> str:
         """Return the secret that `{"$file": path}` or `{"$env": name}` refers to, without a final line break.
         It is read each time.
 
-        :raises EffectDenied: if it is not within `secrets`
-        :raises WiringError: if the reference has another form, or the secret cannot be read
+        :param server: the `host:port` to which it will be sent
+        :raises EffectDenied: if `secrets` does not allow it for that server
+        :raises WiringError: if the reference or the server has another form, or the secret cannot be read
         """
         if list(secret) not in (["$file"], ["$env"]):
             fix = 'write {"$file": path} or {"$env": name}'
             raise WiringError("this does not refer to a secret", fix=fix, item="secret")
         ((kind, name),) = secret.items()
-        if kind == "$env" and f"${name}" not in self.secrets:
-            raise _denied("secrets", f"${name}")
+        if kind == "$env":
+            self._check_variable(f"${name}", server)
         try:
             if kind == "$env":
                 text = os.environ[name]
             else:
-                with io.TextIOWrapper(open_to_read(self.check_secret(name)), "utf-8") as file:
+                with io.TextIOWrapper(open_to_read(self.check_secret(name, server)), "utf-8") as file:
                     text = file.read()
         except (KeyError, OSError, UnicodeError) as error:
             what = f"the secret {name:.300} cannot be read ({type(error).__name__})"
@@ -169,6 +192,17 @@ class Effects:
         host, port = split_address(address)
         self._check("connect", self.connect, host, port or 0)
         return host, port or 0
+
+    def check_write(self, target: str) -> None:
+        """Check that a server, given as `host:port`, or a device may be written to.
+
+        :raises EffectDenied: if it is not in `write`
+        """
+        if _is_address(target):
+            host, port = split_address(target)
+            self._check("write", list(filter(_is_address, self.write)), host, port or 0)
+        else:
+            _within("write", [os.path.realpath(own) for own in self.write if not _is_address(own)], target)
 
     def check_url(self, url: str) -> tuple[str, int]:
         """Return the host and the port of a URL.
@@ -199,7 +233,7 @@ class Effects:
             raise _denied("programs", program)
 
     def check(self, effect: str, target: str) -> None:
-        """Check a target of `files`, `devices`, `connect`, `listen` or `secrets`. A variable is `$NAME`.
+        """Check a target of `files`, `devices`, `connect`, `write`, `listen` or `secrets`, in their form.
 
         :raises EffectDenied: if it is not allowed, is a folder of `files` with secrets in it,
             or the effect is another one
@@ -210,18 +244,25 @@ class Effects:
             "devices": self.check_device,
             "connect": self.check_connect,
             "listen": self.check_listen,
-            "secrets": self.check_secret,
+            "write": self.check_write,
+            "secrets": self._check_use,
         }
-        is_variable = effect == "secrets" and target.startswith("$")
-        if effect not in checks or (is_variable and target not in self.secrets):
+        if effect not in checks:
             raise _denied(effect, target)
-        if not is_variable:
-            checks[effect](target)
+        checks[effect](target)
+
+    def _check_use(self, target: str) -> None:
+        secret, server = split_secret(target)
+        (self._check_variable if secret.startswith("$") else self.check_secret)(secret, server)
+
+    def _check_variable(self, variable: str, server: str) -> None:
+        if variable not in self._secrets_for(server):
+            raise _denied("secrets", f"{variable}@{server}")
 
     def _check_whole(self, path: str | os.PathLike[str]) -> Path:
         """Check a file, or a whole folder for a caller that does not check each file in it."""
         real = self.check_path(path)
-        if any(Path(secret).is_relative_to(real) for secret in self._secret_paths()):
+        if any(Path(secret).is_relative_to(real) for secret in self.secret_paths()):
             raise EffectDenied(
                 f"{real!s:.300} contains secrets",
                 fix="keep secrets in a separate folder",
@@ -231,19 +272,38 @@ class Effects:
         return real
 
     def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
-        if not {(host, port), (host, None)} & set(map(split_address, allowed)):
+        if not any(_matches(address, host, port) for address in allowed):
             raise _denied(effect, f"{host}:{port}")
 
 
-def _within(effect: str, folders: Sequence[str | os.PathLike[str]], path: str | os.PathLike[str]) -> Path:
+def _real_paths(secrets: Sequence[str]) -> list[str]:
+    return [os.path.realpath(secret) for secret in secrets if not secret.startswith("$")]
+
+
+def _matches(allowed: str, host: str, port: int | None) -> bool:
+    return split_address(allowed) in ((host, port), (host, None))
+
+
+def _is_address(text: str) -> bool:
+    try:
+        split_address(str(text))
+    except WiringError:
+        return False
+    return True
+
+
+def _within(
+    effect: str, folders: Sequence[str | os.PathLike[str]], path: str | os.PathLike[str], suffix: str = ""
+) -> Path:
+    """:param suffix: follows the path in the target of a denial"""
     try:
         real = Path(os.path.realpath(path))
     except ValueError:
-        raise _denied(effect, ascii(path)) from None
+        raise _denied(effect, ascii(path) + suffix) from None
     # After a loop of links, `realpath` leaves the rest of a path as it is.
     has_links = os.path.realpath(real) != str(real)
     if has_links or not any(real.is_relative_to(allowed) for allowed in folders):
-        raise _denied(effect, str(real))
+        raise _denied(effect, f"{real}{suffix}")
     return real
 
 
@@ -276,6 +336,21 @@ def split_address(address: str) -> tuple[str, int | None]:
     if not host.strip("[]") or "/" in host or not (number or port == "*"):
         raise WiringError(f"{address!r:.100} is not an address", fix="write host:port", item="address")
     return host.strip("[]").lower(), int(port) if number else None
+
+
+def split_secret(entry: str) -> tuple[str, str]:
+    """Return the secret and the server of `SECRET@host:port`.
+
+    :raises WiringError: if the entry has another form
+    """
+    secret, _, server = str(entry).rpartition("@")
+    if not secret or not _is_address(server):
+        raise WiringError(
+            f"the secret {entry!s:.300} has no server",
+            fix="write SECRET@host:port for each server that may receive it",
+            item="secrets",
+        )
+    return secret, server
 
 
 def _denied(effect: str, target: str) -> EffectDenied:

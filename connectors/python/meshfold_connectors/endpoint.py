@@ -18,7 +18,8 @@ __all__ = ("Endpoint", "Reach")
 class Reach(NamedTuple):
     """An external resource that a connector uses. The operator must allow it before a gateway file can.
 
-    :param effect: `connect`, `listen`, `devices` or `files`, as in `Effects`
+    :param effect: `connect`, `listen`, `devices`, `files` or `write`, as in `Effects`. For a sink, and for a
+        source with setpoints, the gateway itself requires `write` for each `connect` and `devices`
     """
 
     effect: str

@@ -119,9 +119,11 @@ class HttpClient:
         self.endpoint = endpoint
         self._login = login
         self._token_endpoint = None
+        self.reaches = [endpoint.reach]
         if login.token_url is not None:
             self._token_endpoint = http_endpoint(login.token_url, None)
-        self.reaches: list[Reach] = [at.reach for at in (endpoint, self._token_endpoint) if at is not None]
+            # The request for a token is a POST, whose path and body the settings choose.
+            self.reaches.append(Reach("write", self._token_endpoint.address))
         self._client: httpx.AsyncClient | None = None
         self._access_token = ""
         self._renew_s = -math.inf

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 import httpx
 
 from meshfold_connectors.decoder import MessageDecoder, MessageExpression
+from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.http_client import HttpClient, HttpLogin, Response, http_endpoint, url_of
 from meshfold_connectors.http_position import HttpPoll, HttpPosition
 from meshfold_connectors.http_template import RequestTemplate
@@ -66,7 +67,7 @@ class HttpSource:
     :param fields: expressions that split, filter and convert a body into readings. See
         `docs/guide/messages.md`. By default, the whole body is the value
     :param key: the default key of the readings
-    :param method: the method of each request
+    :param method: the method of each request. In a gateway file, POST needs `write` in the allow list
     :param body: the body of each request, which is JSON unless `headers` says otherwise
     :param headers: further headers of each request
     :param timeout: the time for one request, including a login. At most 25 s
@@ -116,7 +117,9 @@ class HttpSource:
             token, password, token_header, token_url, client_id, client_secret, token_parameters
         )
         self._client = HttpClient(http_endpoint(url, tls), login, headers)
-        self.reaches = self._client.reaches
+        self.reaches = list(self._client.reaches)
+        if method != "GET":
+            self.reaches.append(Reach("write", self._client.endpoint.address))
         content_type = httpx.Headers(headers).get("Content-Type", "application/json")
         self._template = RequestTemplate(url_of(self._client.endpoint), body, content_type)
         names = self._template.names

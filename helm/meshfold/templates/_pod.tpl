@@ -29,11 +29,7 @@
   value: {{ join "," . | quote }}
 {{- end }}
 {{- with $part.gateway }}
-{{- $allow := deepCopy .allow }}
-{{- if .existingSecret }}
-{{- $_ := set $allow "secrets" (append (default list $allow.secrets) "/etc/meshfold/secrets") }}
-{{- end }}
-{{- range $effect, $targets := $allow }}
+{{- range $effect, $targets := .allow }}
 - name: MESHFOLD_ALLOW_{{ upper $effect }}
   value: {{ join "," $targets | quote }}
 {{- end }}

@@ -77,6 +77,9 @@
 {{- if and .command (or .gateway.files .read) -}}
 {{- fail (printf "workers: %s has a command, which runs instead of gateway.files and read: remove one of them" .name) -}}
 {{- end -}}
+{{- if and .gateway.existingSecret (not .gateway.allow.secrets) -}}
+{{- fail (printf "workers: no server may receive gateway.existingSecret of %s: add /etc/meshfold/secrets/KEY@HOST:PORT to gateway.allow.secrets" .name) -}}
+{{- end -}}
 {{- if and (eq .app "api") (not .api.tlsSecret) (not .api.insecure) -}}
 {{- fail (printf "workers: %s would serve the HTTP API without TLS: set api.tlsSecret, or api.insecure if an ingress terminates TLS" .name) -}}
 {{- end -}}

@@ -159,10 +159,12 @@ def test_a_context_of_the_nats_command_gives_url_and_login(tmp_path: Path) -> No
 def test_what_files_may_use_adds_up_from_the_file_the_variables_and_the_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "meshfold.toml").write_text('[allow]\nconnect = ["a:1"]\nsecrets = ["keys", "$TOKEN"]\n')
+    (tmp_path / "meshfold.toml").write_text(
+        '[allow]\nconnect = ["a:1"]\nsecrets = ["keys@a:1", "$TOKEN@a:1"]\n'
+    )
     monkeypatch.setenv("MESHFOLD_ALLOW_CONNECT", "b:2,c:3")
     allowed = load_allow_settings(tmp_path / "meshfold.toml", {"connect": ["d:4"], "secrets": None})
     assert (allowed.connect, allowed.secrets) == (
         ["a:1", "b:2", "c:3", "d:4"],
-        [f"{tmp_path}/keys", "$TOKEN"],
+        [f"{tmp_path}/keys@a:1", "$TOKEN@a:1"],
     )

@@ -183,9 +183,9 @@ class HttpListen(Actor):
     `?`. Use them to verify a webhook signature, or to read all values of a repeated parameter, since `query`
     has only the last.
 
-    With `certificate` and `key`, two PEM files within `Effects.secrets`, it serves HTTPS. The files are
-    reloaded when they change. There is no authentication, and an address gets 256 open requests, so put a
-    reverse proxy in front of it on a public network.
+    With `certificate` and `key`, two PEM files that `Effects.secrets` allows for `listen`, it serves HTTPS.
+    The files are reloaded when they change. There is no authentication, and an address gets 256 open
+    requests, so put a reverse proxy in front of it on a public network.
     """
 
     request = Out[Any](port_type("request", "object"))
@@ -201,7 +201,8 @@ class HttpListen(Actor):
 
     def _tls_files(self) -> list[Path]:
         paths = (self.config.certificate, self.config.key)
-        return [(self.effects or Effects()).check_secret(path) for path in paths if path is not None]
+        effects = self.effects or Effects()
+        return [effects.check_secret(path, self.config.listen) for path in paths if path is not None]
 
     def start(self, tick: Tick[None]) -> None:
         """Begin to listen."""

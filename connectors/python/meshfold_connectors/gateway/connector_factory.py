@@ -1,8 +1,8 @@
 """Creates connectors from the `config` tables of a gateway file.
 
 Each setting is converted according to the type annotation of the connector's parameter. The file is
-untrusted: it can reference a secret only for a parameter of type `Secret`, and only from a location that the
-operator allows. Secrets are read when the connector connects, never here.
+untrusted: it can reference a secret only for a parameter of type `Secret`, and only if the operator allows it
+for every server of the connector. Secrets are read when the connector connects, never here.
 """
 
 from __future__ import annotations
@@ -24,9 +24,43 @@ from meshfold_connectors.allowed_path import AllowedPath
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.gateway.referenced_files import ReferencedFiles
 from meshfold_connectors.tls import Tls
-from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
+from meshfold_core.errors import MeshfoldError, WiringError
 
 __all__ = ("ConnectorFactory",)
+
+
+class _SecretUse:
+    """The secrets of one connector, which may send each of them to any of its servers."""
+
+    def __init__(self, require: Callable[[Reach], None]) -> None:
+        self._require = require
+        #: empty until the connector exists
+        self.servers: list[str] = []
+        self._unchecked: list[str] = []
+
+    def add(self, secret: str) -> None:
+        """Check a secret as soon as the servers are known."""
+        if self.servers:
+            self.check(secret)
+        else:
+            self._unchecked.append(secret)
+
+    def bind(self, servers: list[str]) -> None:
+        """Set the servers, and check the secrets so far."""
+        self.servers = servers
+        for secret in self._unchecked:
+            self.check(secret)
+
+    def check(self, secret: str) -> None:
+        """Require a file or a `$NAME` for every server."""
+        if not self.servers:
+            raise WiringError(
+                f"the connector names no server for the secret {secret:.300}",
+                fix="list its servers in its attribute `reaches`, and read secrets only when it connects",
+                item="config",
+            )
+        for server in self.servers:
+            self._require(Reach("secrets", f"{secret}@{server}"))
 
 
 class ConnectorFactory:
@@ -47,14 +81,18 @@ class ConnectorFactory:
         self._named = named
         #: the files that the last connector has named
         self.files: list[Path] = []
+        self._secrets = _SecretUse(require)
 
-    def make(self, kind: Any, config: Mapping[str, Any]) -> Any:
+    def make(self, kind: Any, config: Mapping[str, Any], *, reads: bool = True, writes: bool = False) -> Any:
         """Return a connector.
 
+        :param reads: whether it reads from the servers and devices that it reaches
+        :param writes: whether it writes to them
         :raises WiringError: if a setting is unknown, missing or of another type
         :raises MeshfoldError: any error of the connector or of `require`
         """
         self.files = []
+        self._secrets = _SecretUse(self._require)
         parameters = inspect.signature(kind).parameters
         hints = get_type_hints(kind.__init__)
         for name in config:
@@ -75,12 +113,20 @@ class ConnectorFactory:
             raise WiringError(
                 f"{kind.__name__} has no attribute `reaches`, so a file cannot use it", item="use"
             )
-        for effect, target in connector.reaches:
-            self._require(Reach(effect, target))
+        self._require_all([Reach(*reach) for reach in connector.reaches], reads=reads, writes=writes)
+        return connector
+
+    def _require_all(self, reaches: list[Reach], *, reads: bool, writes: bool) -> None:
+        for effect, target in reaches:
+            is_peer = effect in ("connect", "devices")
+            if reads or not is_peer:
+                self._require(Reach(effect, target))
+            if writes and is_peer:
+                self._require(Reach("write", target))
             if effect == "files":
                 # The connector uses the path itself, so a copy cannot take its place.
                 self._named.contents.pop(Path(target), None)
-        return connector
+        self._secrets.bind([target for effect, target in reaches if effect in ("connect", "write", "listen")])
 
     def _value(self, name: str, hint: Any, given: object) -> object:
         where = f"config.{name}"
@@ -119,8 +165,14 @@ class ConnectorFactory:
                 )
         if not name.isprintable():
             raise WiringError(f"{where} has no valid name", item=where)
-        self._require(Reach("secrets", target))
-        return functools.partial(self._effects.reveal, reference)
+        secrets = self._secrets
+        secrets.add(target)
+
+        def reveal() -> str:
+            secrets.check(target)
+            return self._effects.reveal(reference, secrets.servers[0])
+
+        return reveal
 
     def _path(self, text: str, *, may_be_secret: bool) -> AllowedPath:
         if not text.isprintable():
@@ -129,13 +181,16 @@ class ConnectorFactory:
         if (bundled := self._named.bundled(text)) is not None:
             return bundled
 
+        secrets = self._secrets
+
         def check_folder(real: Path) -> None:
             self._require(Reach("files", str(real)))
 
         def check_file(real: Path) -> None:
-            if self._is_secret(real):
+            if self._effects.is_secret(real):
                 if not may_be_secret:
                     raise WiringError(f"{text} is in the folder of secrets", item="config")
+                secrets.add(str(real))
             elif self._named.bundle or not real.is_relative_to(os.path.realpath(self._folder)):
                 check_folder(real)
 
@@ -145,13 +200,6 @@ class ConnectorFactory:
         except OSError as error:
             raise WiringError(f"cannot resolve {text}: {error.strerror}", item="config") from None
         return AllowedPath(path, check_file, check_folder)
-
-    def _is_secret(self, path: Path) -> bool:
-        try:
-            self._effects.check_secret(path)
-        except EffectDenied:
-            return False
-        return True
 
 
 def _has_secret(given: object) -> bool:

@@ -82,6 +82,8 @@ class PlannedConnector(NamedTuple):
 class Plan:
     """One version of a file. It can be run only if it has no `errors`.
 
+    :param with_sinks: with False, the plan is only for reading its sources. It has no sinks and no API, and
+        its setpoints need no permission
     :param copies: for a saved version, the copy to read in place of each file that it names
     :param bundle: for a file that comes with the rules, the files that came with it
     :raises WiringError: if the content is not that of a network file, or a variable is not defined
@@ -100,6 +102,7 @@ class Plan:
         self.file = file
         self.data = data
         self._environment = environment
+        self._with_sinks = with_sinks
         document = self.document = read_document(data, file, environment.node, environment.variables)
         self.bundled = bundle and bundle.copies
         self.errors: list[MeshfoldError] = []
@@ -212,7 +215,10 @@ class Plan:
             raise WiringError("a source has this name already", item=name)
         kind: Kind = "source" if isinstance(entry, SourceEntry) else "sink"
         route = self._route(entry.into if isinstance(entry, SourceEntry) else entry.of)
-        connector = self._arguments.make(find_class(kind, entry.use), entry.config)
+        writes = isinstance(entry, SinkEntry) or (self._with_sinks and bool(entry.setpoints))
+        connector = self._arguments.make(
+            find_class(kind, entry.use), entry.config, reads=kind == "source", writes=writes
+        )
         digests = {path: self.connector_files.digests[path] for path in self._arguments.files}
         options = {
             option: given

@@ -16,7 +16,7 @@ def summary_of(plan: Plan) -> list[str]:
 
     def connector_text(name: str, use: str) -> str:
         reaches = getattr(plan.connectors[name].connector, "reaches", ())
-        return " ".join([use, *dict.fromkeys(target for effect, target in reaches if effect != "secrets")])
+        return " ".join([use, *dict.fromkeys(target for _, target in reaches)])
 
     lines = [
         f"source {name} reads {connector_text(name, entry.use)} into {route_text(entry.into)}"

@@ -52,7 +52,7 @@ class Camera(Actor):
     the file. `progress` reports the end of the file.
 
     The file must be allowed by `Effects.files`, the device by `devices`, and the server by `connect`. A
-    `password` must be allowed by `secrets`.
+    `password` must be allowed by `secrets` for that server.
     """
 
     out = Out(Image)
@@ -113,7 +113,10 @@ class Camera(Actor):
         return functools.partial(open_device, effects.check_device(config.source), mode, config.timeout)
 
     def _password(self) -> str:
-        return "" if self.config.password is None else effects_of(self).reveal(self.config.password)
+        if self.config.password is None:
+            return ""
+        host, port = server_of(self.config.source)
+        return effects_of(self).reveal(self.config.password, f"{host}:{port}")
 
     def start(self, tick: Tick[State]) -> None:
         """Open the source."""

@@ -98,7 +98,11 @@ class OpenApi(Actor):
         return str(self.config.server or self._operation.server).rstrip("/")
 
     def _secret(self) -> str | None:
-        return None if self.config.secret is None else effects_of(self).reveal(self.config.secret)
+        if self.config.secret is None:
+            return None
+        effects = effects_of(self)
+        host, port = effects.check_url(self._server)
+        return effects.reveal(self.config.secret, f"{host}:{port}")
 
     def check_effects(self) -> None:
         """Reject to start if the document or the server is not allowed, or the login does not fit."""

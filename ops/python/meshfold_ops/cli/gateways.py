@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import site
 import sys
+import sysconfig
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -84,19 +86,27 @@ def require_protected(environment: GatewayEnvironment, paths: Mapping[str, str |
     """Check that a file of the rules cannot extend the allow list, read the node's keys, or install code.
 
     :param paths: what must be out of reach besides the packs and Python, by its description
-    :raises ConfigError: if an allowed folder contains one of them
+    :raises ConfigError: if an allowed folder contains one of them or is inside it, or contains a folder from
+        which Python imports
     """
     packs = environment.packs.folder if isinstance(environment.packs, Packs) else None
+    python = (sys.prefix, sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+    protected = [*paths.items(), ("the packs", packs), *(("the Python installation", own) for own in python)]
     effects = environment.effects
-    allowed = [own for own in (*effects.files, *effects.secrets) if not str(own).startswith("$")]
-    for what, path in {**paths, "the packs": packs, "the Python installation": sys.prefix}.items():
-        for folder in allowed if path is not None else ():
-            if not resolves_outside(Path(path or ""), Path(folder)):
-                raise ConfigError(
-                    f"the allow list includes {folder}, so the rules could reach {what} in {path}",
-                    fix="allow only directories with the gateway's data and secrets",
-                    item="allow",
-                )
+    for folder in map(Path, (*effects.files, *effects.secret_paths())):
+        reached = [
+            (what, path)
+            for what, path in protected
+            if path and not (resolves_outside(Path(path), folder) and resolves_outside(folder, Path(path)))
+        ]
+        # The working directory can be among these, so the folders inside them may be allowed.
+        reached += [("Python modules", path) for path in sys.path if not resolves_outside(Path(path), folder)]
+        for what, path in reached:
+            raise ConfigError(
+                f"the allow list includes {folder}, so the rules could reach {what} in {path or '.'}",
+                fix="allow only separate directories with the gateway's data and secrets",
+                item="allow",
+            )
 
 
 def announce(gateway: GatewayLifecycle) -> None:

@@ -29,13 +29,14 @@ Variables = Annotated[
 AllowFiles = Annotated[
     list[str] | None, typer.Option(help="directory that templates and connectors may read and write")
 ]
-AllowConnect = Annotated[
-    list[str] | None, typer.Option(help="host:port that may be contacted with protocols other than HTTP")
+AllowConnect = Annotated[list[str] | None, typer.Option(help="host:port from which sources may read")]
+AllowDevices = Annotated[list[str] | None, typer.Option(help="device or bus that may be opened for reading")]
+AllowWrite = Annotated[
+    list[str] | None, typer.Option(help="host:port or device to which sinks and setpoints may write")
 ]
-AllowDevices = Annotated[list[str] | None, typer.Option(help="device or bus that may be opened")]
 AllowSecrets = Annotated[
     list[str] | None,
-    typer.Option(help="directory with secrets that may be read, or an environment variable as '$NAME'"),
+    typer.Option(help="secret and a server that may receive it, as PATH@host:port or '$NAME@host:port'"),
 ]
 
 
@@ -64,6 +65,7 @@ def run(
     ] = None,
     allow_connect: AllowConnect = None,
     allow_devices: AllowDevices = None,
+    allow_write: AllowWrite = None,
     allow_secrets: AllowSecrets = None,
     allow_programs: Annotated[list[str] | None, typer.Option(help="program that may be started")] = None,
     for_: For = None,
@@ -88,7 +90,8 @@ def run(
 
     for_s = None if for_ is None else parse_duration(for_, "--for")
     allowed = {"files": allow_files, "http": allow_http, "listen": allow_listen, "connect": allow_connect}
-    allowed |= {"devices": allow_devices, "programs": allow_programs, "secrets": allow_secrets}
+    allowed |= {"devices": allow_devices, "write": allow_write}
+    allowed |= {"programs": allow_programs, "secrets": allow_secrets}
     where = RunTarget(call, node, folder, config, allowed)
     has_other_options = once or watch or store is not None
     if may_be_gateway(file) if where.has_node and not has_other_options else is_gateway(file):
@@ -150,6 +153,7 @@ def probe(
     allow_files: AllowFiles = None,
     allow_connect: AllowConnect = None,
     allow_devices: AllowDevices = None,
+    allow_write: AllowWrite = None,
     allow_secrets: AllowSecrets = None,
     var: Variables = None,
     node: Annotated[str, typer.Option(help="the name that {self} stands for")] = "",
@@ -175,6 +179,7 @@ def probe(
         "files": allow_files,
         "connect": allow_connect,
         "devices": allow_devices,
+        "write": allow_write,
         "secrets": allow_secrets,
     }
     environment = dataclasses.replace(environment_of(config, actors, allowed, var), node=node)

@@ -74,7 +74,7 @@ class _Site:
         self.app = GatewayApp(
             sources={"plc": lambda: self._plc.connector(replays=True)},
             sinks={"erp": self._erp.connector},
-            allow=Effects(connect=[f"{name}:*"]),
+            allow=Effects(connect=[f"{name}:*"], write=[f"{name}:*"]),
         )
 
     async def measure(self, dice: Random) -> NoReturn:

@@ -134,18 +134,21 @@ class PackSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 class AllowSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The table `[allow]`: what a network file may use outside the mesh."""
 
-    #: the `host:port` addresses that connectors and templates may connect to or listen on
+    #: the `host:port` addresses that connectors and templates may read from, send HTTP requests to, or
+    #: listen on
     connect: list[str] = msgspec.field(default_factory=list)
     http: list[str] = msgspec.field(default_factory=list)
     listen: list[str] = msgspec.field(default_factory=list)
     #: serial ports and buses, such as `/dev/ttyUSB0` or `socketcan:can0`
     devices: list[str] = msgspec.field(default_factory=list)
+    #: the addresses and devices that sinks and setpoints may write to
+    write: list[str] = msgspec.field(default_factory=list)
     #: folders that may be read and written
     files: list[str] = msgspec.field(default_factory=list)
     #: programs that templates may start
     programs: list[str] = msgspec.field(default_factory=list)
-    #: the folders with secrets that `$file` may read, and, written as `$NAME`, the variables that `$env` may
-    #: read
+    #: `PATH@host:port` for a file or folder that `$file` may read for that server, and `$NAME@host:port` for
+    #: a variable that `$env` may read
     secrets: list[str] = msgspec.field(default_factory=list)
 
 
