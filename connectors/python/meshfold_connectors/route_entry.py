@@ -2,27 +2,18 @@
 
 from __future__ import annotations
 
-from types import GenericAlias
-from typing import Any, Final, NotRequired, TypedDict, cast
+from typing import Any
 
 import msgspec
 
-from meshfold_actors.names import unknown
-from meshfold_actors.ports import schema_of
 from meshfold_core.errors import WiringError
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
 from meshfold_mesh.connectors.followed_schema import SchemalessRoute
-from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord
+from meshfold_mesh.connectors.schema_notation import schema_from
+from meshfold_mesh.protocol.declarations import SchemaNotation
 
 __all__ = ("RouteEntry",)
-
-_FIELD_TYPES: Final[dict[str, Any]] = {"float": float, "int": int, "bool": bool, "str": str, "json": Any}
-_VALUE_TYPES: Final[dict[str, Any]] = _FIELD_TYPES | {
-    "bytes": bytes,
-    "quality": Quality,
-    "refused": RefusedRecord,
-}
 
 
 class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -33,7 +24,8 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     :param address: `OWNER/FAMILY/STREAM`, followed by `@SITE` or `@*` to read it from linked sites
     :param schema: the name of a type, a table with the type of each field, or a list with the type of its
         items. With `?` after its type or its name, a field may be null or missing. Without it,
-        only a sink can read the route, and takes the schema from its declaration
+        only a sink can read the route, and takes the schema from its declaration or, with placeholders,
+        from the gateway files of the rules
     :param nullable: whether the whole value may be null, as for a Kafka tombstone
     """
 
@@ -75,44 +67,4 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
             if self.nullable or self.local or self.unit is not None or self.version != 1:
                 raise WiringError("`nullable`, `unit`, `version` and `local` need a `schema`", item="schema")
             return Schema.bytes()
-        if self.unit is not None:
-            if self.schema != "float" or self.nullable:
-                raise WiringError("only a float that is not nullable has a unit", item="unit")
-            return Schema.float(self.unit, version=self.version)
-        if isinstance(self.schema, str) and not self.nullable:
-            kind = _type(self.schema, _VALUE_TYPES)
-            return schema_of(kind) if self.version == 1 else Schema.of(kind, version=self.version)
-        try:
-            kind = _declared_type(self.schema, "Record")
-            return Schema.json(kind | None if self.nullable else kind, version=self.version)
-        except RecursionError:
-            fix = "use the type `json` for its inner parts"
-            raise WiringError("the schema is nested too deeply", fix=fix, item="schema") from None
-
-
-def _declared_type(declared: object, name: str) -> Any:
-    match declared:
-        case str(word):
-            kind = _type(word.removesuffix("?"), _FIELD_TYPES)
-            return kind | None if word.endswith("?") else kind
-        case [item]:
-            return GenericAlias(list, _declared_type(item, name))
-        case dict():
-            required: dict[str, Any] = {}
-            optional: dict[str, Any] = {}
-            for index, (field, inner) in enumerate(declared.items()):
-                kind = _declared_type(inner, f"{name}_{index}")
-                if field.endswith("?") or (isinstance(inner, str) and inner.endswith("?")):
-                    optional[field.removesuffix("?")] = NotRequired[kind | None]
-                else:
-                    required[field] = kind
-            return cast("Any", TypedDict)(name, required | optional)
-        case _:
-            fix = 'write a name such as "float", a table of fields, or a list such as ["float"]'
-            raise WiringError(f"{declared!r:.80} is not a type", fix=fix, item="schema")
-
-
-def _type(word: str, types: dict[str, Any]) -> Any:
-    if word not in types:
-        raise unknown("type", word, types)
-    return types[word]
+        return schema_from(SchemaNotation(self.schema, self.nullable, self.unit, self.version))

@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -115,12 +116,19 @@ def _retyped() -> Changes:
     return Changes([" changes its type"])
 
 
-def compare(reader: dict[str, Any], writer: dict[str, Any], budget: StepBudget | None = None) -> Changes:
+def compare(
+    reader: dict[str, Any],
+    writer: dict[str, Any],
+    budget: StepBudget | None = None,
+    *,
+    omits_fields: bool = False,
+) -> Changes:
     """Return the changes between two descriptors.
 
     A shape that is not valid, or exceeds the budget, is a breaking change.
 
     :param budget: None gives this comparison its own
+    :param omits_fields: list a JSON field that only the writer has as `removed`, even if it has no default
     """
     changes = Changes()
     kind = reader["kind"]
@@ -129,7 +137,8 @@ def compare(reader: dict[str, Any], writer: dict[str, Any], budget: StepBudget |
     elif kind in _SHAPES:
         try:
             shapes = reader.get("shape", {}), writer.get("shape", {})
-            changes.include(_SHAPES[kind](*shapes, budget or StepBudget()))
+            of_shapes = partial(_json, omits_fields=omits_fields) if kind == "json" else _SHAPES[kind]
+            changes.include(of_shapes(*shapes, budget or StepBudget()))
         except CODEC_ERRORS:
             changes.breaking.append("its shape is not valid, or too complex to compare")
     changes.breaking = [f"the value{text}" if text[0] == " " else text for text in changes.breaking]
@@ -150,7 +159,8 @@ def _spend_on(budget: StepBudget, key: str, reader: Shape, writer: Shape) -> Non
 
 
 class _JsonComparison:
-    def __init__(self, reader: Shape, writer: Shape, budget: StepBudget) -> None:
+    def __init__(self, reader: Shape, writer: Shape, budget: StepBudget, *, omits_fields: bool) -> None:
+        self._omits_fields = omits_fields
         self._reader = reader
         self._writer = writer
         self._budget = budget
@@ -223,7 +233,7 @@ class _JsonComparison:
         _spend_on(self._budget, "required", reader, writer)
         changes = Changes()
         needed = set(reader.get("required", ()))
-        promised = set(writer.get("required", ()))
+        promised = set(() if self._omits_fields else writer.get("required", ()))
         for name in sorted(reader["properties"].keys() | writer["properties"].keys()):
             if name not in writer["properties"]:
                 changes.only_in_reader(name, required=name in needed)
@@ -267,8 +277,8 @@ def _narrower(reader: Shape, writer: Shape) -> list[str]:
 _INF: Final = float("inf")
 
 
-def _json(reader: Shape, writer: Shape, budget: StepBudget) -> Changes:
-    return _JsonComparison(reader, writer, budget).of(reader, writer)
+def _json(reader: Shape, writer: Shape, budget: StepBudget, *, omits_fields: bool = False) -> Changes:
+    return _JsonComparison(reader, writer, budget, omits_fields=omits_fields).of(reader, writer)
 
 
 def _protobuf(reader: Shape, writer: Shape, budget: StepBudget) -> Changes:

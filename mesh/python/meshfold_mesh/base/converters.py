@@ -11,11 +11,19 @@ from typing import Any, Final
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
+from meshfold_core.schema.changes import compare
 from meshfold_core.schema.codec import canonical, identity_of
 from meshfold_core.schema.compatibility import Convert
 from meshfold_core.schema.descriptor import NAME_CHARACTERS_MAX, parse_description
 
-__all__ = ("DESCRIPTION_BYTES_MAX", "Converters", "outline_of", "sent_description")
+__all__ = (
+    "DESCRIPTION_BYTES_MAX",
+    "Converters",
+    "converter_of",
+    "omitted_fields",
+    "outline_of",
+    "sent_description",
+)
 
 #: A larger description is not sent to other nodes. They can read such a schema only if they declare the same
 #: schema or explicitly accept it.
@@ -35,11 +43,35 @@ def outline_of(descriptor: dict[str, Any]) -> bytes:
     return canonical({"kind": descriptor["kind"], "name": name, "version": descriptor["version"]})
 
 
-class Converters:
-    """A cache of converters. Each description is verified and compared once, and then looked up by id."""
+def omitted_fields(reader: Schema[Any], description: bytes) -> list[str] | None:
+    """Return the first few fields that only the described schema has, or None if the rest does not fit.
 
-    def __init__(self, route: Route[Any]) -> None:
+    :raises SchemaMismatch: if the description is not valid
+    """
+    changes = compare(reader.descriptor(), parse_description(description), omits_fields=True)
+    return None if changes.breaking or changes.renamed else changes.removed
+
+
+def converter_of(reader: Schema[Any], description: bytes, *, omits_fields: bool) -> Convert:
+    """Like `Schema.converter`. With `omits_fields`, further fields are no obstacle, and are omitted."""
+    try:
+        return reader.converter(description)
+    except SchemaMismatch:
+        if not (omits_fields and omitted_fields(reader, description)):
+            raise
+    return partial(reader.adapt, Schema.from_description(description))
+
+
+class Converters:
+    """A cache of converters. Each description is verified and compared once, and then looked up by id.
+
+    :param omits_fields: also convert values with any further fields, by omitting those
+    """
+
+    def __init__(self, route: Route[Any], *, omits_fields: bool = False) -> None:
         self._route = route
+        self._omits_fields = omits_fields
+        self._omitted: dict[bytes, list[str]] = {}
         self._known: dict[bytes, Convert | SchemaMismatch] = {}
 
     def knows(self, schema_id: bytes) -> bool:
@@ -67,15 +99,24 @@ class Converters:
                     newer=False,
                 )
             if len(self._known) >= SCHEMAS_MAX:
-                del self._known[next(iter(self._known))]
-            known = self._known[schema_id] = self._compare(description)
+                oldest = next(iter(self._known))
+                del self._known[oldest]
+                self._omitted.pop(oldest, None)
+            known = self._known[schema_id] = self._compare(schema_id, description)
         if isinstance(known, SchemaMismatch):
             raise known.with_traceback(None)
         return known
 
-    def _compare(self, description: bytes) -> Convert | SchemaMismatch:
+    def omitted(self, schema_id: bytes) -> list[str]:
+        """With `omits_fields`, return the first few fields of a schema that the result of `find` omits."""
+        return self._omitted.get(schema_id, [])
+
+    def _compare(self, schema_id: bytes, description: bytes) -> Convert | SchemaMismatch:
+        schema = self._route.schema
         try:
-            return self._route.schema.converter(description)
+            if self._omits_fields and (omitted := omitted_fields(schema, description)):
+                self._omitted[schema_id] = omitted
+            return converter_of(schema, description, omits_fields=self._omits_fields)
         except SchemaMismatch as error:
             what = f"{self._route.text} has values of another schema. {error.what}"
             fields = {"newer": False} | error.fields | {"route": self._route.text}

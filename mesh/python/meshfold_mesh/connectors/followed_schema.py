@@ -1,7 +1,7 @@
-"""The schema of a sink that has none of its own: that of the route's declaration, with all added fields.
+"""The schema of a sink that has none of its own.
 
-Each route that matches placeholders has its own declaration, and any of their writers may be hostile. So a
-single one can only add a limited number of fields. Every other change needs the declaration of most matches.
+The sink of one route follows the schema of that route's writer. The sink of a fleet takes its schema from the
+gateway files of the rules, so nothing that a device sends or declares can change it.
 """
 
 from __future__ import annotations
@@ -10,35 +10,29 @@ import asyncio
 import math
 from typing import Any, Final
 
-from meshfold_core.errors import MeshfoldError, SchemaMismatch
+from meshfold_core.errors import MeshfoldError, SchemaMismatch, WiringError
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_core.schema.changes import compare
-from meshfold_core.schema.codec import CODEC_ERRORS
+from meshfold_core.schema.codec import identity_of
 from meshfold_core.schema.descriptor import parse_description, read_descriptor
 from meshfold_core.schema.json_codec import validated_json
-from meshfold_core.schema.json_union import with_fields_of
+from meshfold_mesh.base.converters import omitted_fields
+from meshfold_mesh.connectors.schema_notation import schema_from
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.protocol.declarations import DECLARATION_FIND, FindDeclaration
+from meshfold_mesh.protocol.declarations import DECLARATION_FIND, FindDeclaration, FoundDeclaration
 
 __all__ = ("FollowedSchema", "SchemalessRoute", "reads_all_of")
 
-#: The most fields that are added to those of the declaration.
-ADDED_FIELDS_MAX: Final = 64
-#: The longest name of such a field. Databases limit the names of columns.
-NAME_BYTES_MAX: Final = 63
-#: Seconds between two lookups of a declaration that is missing, or that does not fit a schema.
+#: Seconds between two lookups of a schema that is missing, and between two that one device or schema causes.
 LOOKUP_S: Final = 2.0
-#: The schemas of batches for which the decision is remembered.
-SCHEMAS_MAX: Final = 256
-#: A field with such a name would take the column of the event's own attribute.
-_ATTRIBUTES: Final = frozenset(["device", "id", "key", "provisional", "result_id", "state_partial", "time"])
-_UNUSABLE: Final[tuple[type[BaseException], ...]] = (SchemaMismatch, *CODEC_ERRORS)
+#: The schemas and routes of batches that are remembered.
+REMEMBERED_MAX: Final = 4096
 
 
 class SchemalessRoute(Route[Any]):
-    """The input of a sink that takes its schema from the declaration. Its own `schema` has no meaning."""
+    """The input of a sink that has no schema of its own. Its own `schema` has no meaning."""
 
     @classmethod
     def like(cls, route: Route[Any]) -> SchemalessRoute:
@@ -48,7 +42,11 @@ class SchemalessRoute(Route[Any]):
 
 def reads_all_of(reader: Schema[Any], writer: Schema[Any]) -> bool:
     """Return whether a schema reads the values of another one, and loses no field."""
-    changes = compare(reader.descriptor(), writer.descriptor())
+    return _reads_all_of(reader, writer.descriptor())
+
+
+def _reads_all_of(reader: Schema[Any], written: dict[str, Any]) -> bool:
+    changes = compare(reader.descriptor(), written)
     return not (changes.obstacles or changes.removed)
 
 
@@ -59,9 +57,20 @@ def _schema_of(descriptor: dict[str, Any]) -> Schema[Any]:
     return Schema(**arguments)
 
 
-def _is_plain(name: str) -> bool:
-    is_attribute = name.rpartition("event_")[2] in _ATTRIBUTES
-    return name.isprintable() and 0 < len(name.encode()) <= NAME_BYTES_MAX and not is_attribute
+def _widest(found: FoundDeclaration) -> Schema[Any]:
+    """Return the schema of the gateway files that reads those of all the others.
+
+    :raises WiringError, SchemaMismatch: if there is none, or one is not valid
+    """
+    schemas = [schema_from(notation) for _, notation in found.in_gateway_files]
+    for schema in schemas:
+        if all(reads_all_of(schema, other) for other in schemas):
+            return schema
+    paths = " and ".join(dict.fromkeys(path for path, _ in found.in_gateway_files))
+    raise WiringError(
+        f"the schemas in {paths} conflict" if paths else "no gateway file of the rules publishes on it",
+        item="schema",
+    )
 
 
 class FollowedSchema:
@@ -70,107 +79,113 @@ class FollowedSchema:
     def __init__(self, sink: str, route: Route[Any]) -> None:
         self._sink = sink
         self._given = route
-        #: The input with the current schema. None until the declaration is found.
+        self._subject = f"schema of the sink {sink}"
+        #: The input with the current schema. None until one is found.
         self.route: Route[Any] | None = None
-        self._declared_id = b""
-        self._added = 0
-        #: by the id of a schema: until when it needs no change, by the clock of the event loop
-        self._settled: dict[bytes, float] = {}
+        #: the result of the last lookup for a batch of a fleet
+        self._in_rules: Schema[Any] | None = None
+        #: the ids of the schemas that the current one reads without omitting a field
+        self._readable: set[bytes] = set()
+        #: when a schema or a route has last caused a lookup, by the clock of the event loop
+        self._looked_up_s: dict[bytes | str, float] = {}
 
     async def find(self, context: RunContext) -> Route[Any]:
-        """Return the input with its schema. Report a warning while the route has no declaration."""
-        if self.route is None:
-            declared = await self._look_up(context)
-            self._declared_id = declared.id
-            return self._use(declared, 0)
-        return self.route
-
-    def _use(self, schema: Schema[Any], added: int) -> Route[Any]:
-        given = self._given
-        self.route = Route(given.addr, schema, given.secrecy, given.shreddable, given._declared)  # pyright: ignore[reportPrivateUsage]
-        self._added = added
-        self._settled.clear()
-        return self.route
-
-    async def _look_up(self, context: RunContext) -> Schema[Any]:
-        problems = context.diagnostics.problems
-        subject = f"schema of the sink {self._sink}"
+        """Return the input with its schema. Report a problem while there is none."""
+        if self.route is not None:
+            return self.route
         try:
             while True:
-                why = "no node has declared that route"
-                try:
-                    response = await context.voters.ask(
-                        DECLARATION_FIND, FindDeclaration(self._given.address)
-                    )
-                    if response.declared is not None:
-                        return response.declared.route(_schema_of).schema
-                except MeshfoldError as error:
-                    why = error.what
-                problems.report(
-                    subject,
-                    f"the sink {self._sink} waits for the schema of {self._given.text}: {why}",
-                    fix="compare the address with `meshfold route ls`, or start a producer",
-                    severity="warning",
-                )
+                if (schema := await self._look_up(context)) is not None:
+                    return self._use(schema)
                 await asyncio.sleep(LOOKUP_S)
         finally:
-            problems.clear(subject)
+            context.diagnostics.problems.clear(self._subject)
+
+    def _use(self, schema: Schema[Any]) -> Route[Any]:
+        given = self._given
+        self.route = Route(given.addr, schema, given.secrecy, given.shreddable, given._declared)  # pyright: ignore[reportPrivateUsage]
+        self._forget()
+        return self.route
+
+    def _forget(self) -> None:
+        self._readable.clear()
+        self._looked_up_s.clear()
+
+    async def _look_up(self, context: RunContext) -> Schema[Any] | None:
+        """Return the schema, or report why there is none."""
+        found = await self._ask(context)
+        try:
+            if self._given.placeholders:
+                return _widest(found)
+            if found.declared is not None:
+                return found.declared.route(_schema_of).schema
+            why = "no node has declared that route"
+        except MeshfoldError as error:
+            why = error.what
+        if self._given.placeholders:
+            context.diagnostics.problems.report(
+                self._subject,
+                f"the sink {self._sink} is rejected, because {self._given.text} has no schema: {why}",
+                fix="add `schema` to the route in the gateway file of the sink",
+            )
+        else:
+            self._warn(context, why, "compare the address with `meshfold route ls`, or start a producer")
+        return None
+
+    async def _ask(self, context: RunContext) -> FoundDeclaration:
+        query = FindDeclaration(self._given.address, of_gateway_files=bool(self._given.placeholders))
+        while True:
+            try:
+                return await context.voters.ask(DECLARATION_FIND, query)
+            except MeshfoldError as error:
+                self._warn(context, error.what, error.fix)
+            await asyncio.sleep(LOOKUP_S)
+
+    def _warn(self, context: RunContext, why: str, fix: str) -> None:
+        text = f"the sink {self._sink} waits for the schema of {self._given.text}: {why}"
+        context.diagnostics.problems.report(self._subject, text, fix=fix, severity="warning")
 
     async def follow(self, context: RunContext, batch: Batch) -> bool:
         """Change the schema if the batch needs that, and return whether it has changed.
 
-        A batch that no allowed schema reads is left to the usual handling of incompatible events.
+        A batch that the schema does not read is left to the usual handling of incompatible events.
         """
         assert self.route is not None
         current = self.route.schema
-        now_s = context.scope.loop.time()
-        if batch.schema_id == current.id or now_s < self._settled.get(batch.schema_id, -math.inf):
+        if batch.schema_id == current.id or batch.schema_id in self._readable:
             return False
-        if len(self._settled) >= SCHEMAS_MAX:
-            self._settled.clear()
+        now_s = context.scope.loop.time()
+        causes = batch.schema_id, batch.route.address
+        is_recent = any(now_s < self._looked_up_s.get(cause, -math.inf) + LOOKUP_S for cause in causes)
+        if is_recent and (self._in_rules is None or self._in_rules.id == current.id):
+            return False
+        if len(self._readable) + len(self._looked_up_s) >= REMEMBERED_MAX:
+            self._forget()
         try:
-            written = _schema_of(parse_description(batch.description))
+            written = parse_description(batch.description)
+            if _reads_all_of(current, written):
+                # Not the id of the batch, which its producer may have taken from another schema.
+                self._readable.add(identity_of(written))
+                return False
+            if not self._given.placeholders:
+                self._use(_schema_of(written))
+                return True
         except SchemaMismatch:
             return False
-        if reads_all_of(current, written):
-            self._settled[batch.schema_id] = math.inf
+        if not is_recent:
+            self._in_rules = await self._of_rules(context)
+            self._looked_up_s |= dict.fromkeys(causes, context.scope.loop.time())
+        schema = self._in_rules
+        # The devices may have rejected the revision, so it applies only once it fits an event.
+        if schema is None or schema.id == current.id or omitted_fields(schema, batch.description) is None:
             return False
-        if self._extend(current, self._added, written):
-            return True
-        if not self._given.placeholders:
-            self._use(written, 0)
-            return True
-        declared = await self._look_up(context)
-        if declared.id != self._declared_id and self._extend(declared, 0, written):
-            self._declared_id = declared.id
-            context.scope.clear("fields")
-            return True
-        self._settled[batch.schema_id] = now_s + LOOKUP_S
-        if not compare(current.descriptor(), written.descriptor()).obstacles:
-            context.scope.report(
-                "fields",
-                f"the sink {self._sink} omits fields of {batch.route.text}: most routes of {self._given.text}"
-                f" lack them, and they have reserved or long names, or are more than {ADDED_FIELDS_MAX}."
-                " Give the route of the sink a schema that has them",
-            )
-        return False
-
-    def _extend(self, schema: Schema[Any], added: int, written: Schema[Any]) -> bool:
-        """Use a schema with the further fields of another one, if that reads it and is within the limits."""
-        names: list[str] = []
-        if not reads_all_of(schema, written):
-            if not schema.kind == written.kind == "json":
-                return False
-            descriptor = schema.descriptor()
-            try:
-                shape, names = with_fields_of(
-                    descriptor.get("shape", {}), written.descriptor().get("shape", {})
-                )
-                schema = _schema_of(descriptor | {"shape": shape})
-            except _UNUSABLE:
-                return False
-        added += len(names)
-        if added > ADDED_FIELDS_MAX or not all(map(_is_plain, names)) or not reads_all_of(schema, written):
-            return False
-        self._use(schema, added)
+        self._use(schema)
         return True
+
+    async def _of_rules(self, context: RunContext) -> Schema[Any] | None:
+        try:
+            return _widest(await self._ask(context))
+        except MeshfoldError:
+            return None
+        finally:
+            context.diagnostics.problems.clear(self._subject)

@@ -100,6 +100,7 @@ class SinkDefinition(HandlerDefinition):
     def __init__(self, sink: Sink, options: SinkOptions) -> None:
         super().__init__(options.consumer, options.route, options.calls)
         self.sink = sink
+        self.omits_fields = bool(options.route.placeholders)
         self.timeout_s = options.timeout_s
         #: The counters of this process.
         self.tally = Counter[str]()

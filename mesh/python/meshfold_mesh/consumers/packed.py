@@ -10,6 +10,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.schema import rewrite_payloads
 from meshfold_core.schema.compatibility import Convert
+from meshfold_mesh.base.converters import converter_of
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_native import with_payload
 
@@ -43,14 +44,15 @@ def convert_event(packed: bytes, convert: Convert) -> bytes:
     return packed[:payload_at] + rewrite_payloads(packed[payload_at:], convert)
 
 
-def converted_item(event: Event[Any], description: bytes) -> WorkItem:
+def converted_item(event: Event[Any], description: bytes, *, omits_fields: bool = False) -> WorkItem:
     """Return a saved event in the schema of its route, or unchanged and unusable if it is not valid there.
 
     :param description: the description of the schema of its value
+    :param omits_fields: as for `Converters`
     """
     route = event.route
     try:
-        convert = route.schema.converter(description)
+        convert = converter_of(route.schema, description, omits_fields=omits_fields)
         if (payload := event.payload) is None:
             return WorkItem([event])
         converted = with_payload(event, route, convert(payload))

@@ -40,12 +40,15 @@ class ValidatedEvents(NamedTuple):
 
 
 class Intake:
-    """Ingests the batches of one route, or of all routes that match its placeholders."""
+    """Ingests the batches of one route, or of all routes that match its placeholders.
 
-    def __init__(self, route: Route[Any], refusals: Refusals) -> None:
+    :param omits_fields: accept values with any further fields, omit those, and report their producer
+    """
+
+    def __init__(self, route: Route[Any], refusals: Refusals, *, omits_fields: bool = False) -> None:
         self.route = route
         self._refusals = refusals
-        self.converters = Converters(route)
+        self.converters = Converters(route, omits_fields=omits_fields)
         #: The taints that are added to every event of this route.
         self.taints: tuple[Taint, ...] = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
 
@@ -130,6 +133,8 @@ class Intake:
         if batch.schema_id == self.route.schema.id:
             return batch.payload, []
         convert = self.converters.find(batch.schema_id, batch.description)
+        if omitted := self.converters.omitted(batch.schema_id):
+            self._refusals.omit_fields(batch.sender, batch.route.text, omitted)
         reasons: dict[bytes | None, str] = {}
 
         def convert_or_omit(data: bytes) -> bytes | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, Literal
 
 from meshfold_core.graph import Graph
 from meshfold_mesh.base.clocks import HybridClock
@@ -16,12 +16,16 @@ __all__ = ("ProducerFaults",)
 
 #: How long `status` names a producer after its last fault. Devices may publish only every few minutes.
 REPORTED_NS: Final = 600 * 10**9
-#: The maximum number of producers with invalid values that are reported. The oldest is evicted first.
+#: The maximum number of producers that are reported for one kind of fault. The oldest is evicted first.
 REPORTED_MAX: Final = 256
 
 #: The text and the fix for each kind of fault.
 _FAULTS: Final = {
     "invalid": ("sends invalid values", "fix the producer, or the reader's type"),
+    "fields": (
+        "sends fields that a sink omits",
+        "to keep them, add them as optional fields to the sink's schema, or to the gateway file in the rules",
+    ),
     "behind": (
         "counts as idle, because its event time stands still or lags behind",
         "correct its clock, or increase `wait` of the merge",
@@ -49,22 +53,24 @@ class ProducerFaults:
         self._clock = clock
         #: Returns the name of a producer by its tag.
         self.name_of = directory.name_of
-        #: by producer: the route and the time of its last invalid value
-        self._invalid: OrderedDict[bytes, tuple[str, int]] = OrderedDict()
+        #: by kind and producer: the route and the time of its last such fault
+        self._recorded: dict[str, OrderedDict[bytes, tuple[str, int]]] = {}
 
-    def record_invalid(self, producer: bytes, route: str) -> None:
-        """Record that a value has failed validation."""
-        self._invalid[producer] = (route, self._clock.mono_ns())
-        self._invalid.move_to_end(producer)
-        if len(self._invalid) > REPORTED_MAX:
-            self._invalid.popitem(last=False)
+    def record(self, producer: bytes, kind: Literal["invalid", "fields"], route: str) -> None:
+        """Record that a value has failed validation, or that a sink has omitted some of its fields."""
+        recorded = self._recorded.setdefault(kind, OrderedDict())
+        recorded[producer] = (route, self._clock.mono_ns())
+        recorded.move_to_end(producer)
+        if len(recorded) > REPORTED_MAX:
+            recorded.popitem(last=False)
 
     def problems(self, graphs: Iterable[Graph]) -> list[Problem]:
         """Return one warning for each producer and kind of fault."""
         since_ns = self._clock.mono_ns() - REPORTED_NS
         problems = [
-            self._problem(producer, "invalid", f" on {route}")
-            for producer, (route, at_ns) in self._invalid.items()
+            self._problem(producer, kind, f" on {route}")
+            for kind, recorded in self._recorded.items()
+            for producer, (route, at_ns) in recorded.items()
             if at_ns > since_ns
         ]
         problems += (problem for graph in graphs for problem in self._of_operators(graph))

@@ -87,9 +87,12 @@ class Refusals:
         :param mismatch: why its schema is incompatible, if it is
         """
         self.reject("schema", route)
-        self._producers.record_invalid(
-            producer, f"{route}: {mismatch[:MISMATCH_CHARS_MAX]}" if mismatch else route
-        )
+        where = f"{route}: {mismatch[:MISMATCH_CHARS_MAX]}" if mismatch else route
+        self._producers.record(producer, "invalid", where)
+
+    def omit_fields(self, producer: bytes, route: str, fields: list[str]) -> None:
+        """Record that a sink has omitted fields from the values of a producer."""
+        self._producers.record(producer, "fields", f"{route}: {repr(fields)[1:-1]:.{MISMATCH_CHARS_MAX}}")
 
     def denied_to_us(self, route: str, action: str, error: str) -> None:
         """Record that this node was denied an action."""

@@ -36,6 +36,7 @@ __all__ = (
     "LiveRejections",
     "LiveRoute",
     "LookedUpRoute",
+    "SchemaNotation",
     "Storage",
     "list_declarations",
 )
@@ -142,15 +143,27 @@ class LiveRejections(Record, frozen=True):
     postponed: list[str]
 
 
+class SchemaNotation(Record, frozen=True):
+    """The keys of a route in a gateway file that make up its schema."""
+
+    schema: str | dict[str, Any] | list[Any]
+    nullable: bool = False
+    unit: str | None = None
+    version: int = 1
+
+
 class FindDeclaration(Record, frozen=True):
     """The query `declaration_find`.
 
-    With placeholders, the response has the declaration that most matches have, and prefers a durable one.
+    With placeholders, the response has the declaration that has been unchanged for the longest time. It
+    prefers a durable one, and one of a node that is not retired.
     """
 
     route: RouteName
     #: whether to compute `is_expected`
     with_rules: bool = False
+    #: whether to return only `in_gateway_files`
+    of_gateway_files: bool = False
 
 
 class FoundDeclaration(Record, frozen=True):
@@ -161,6 +174,8 @@ class FoundDeclaration(Record, frozen=True):
     waiting_consumer: str = ""
     #: whether the rules name a role or a link that provides the route, although it has no declaration
     is_expected: bool = False
+    #: the schemas with which the gateway files of the rules publish on the route, each with its file's path
+    in_gateway_files: list[tuple[str, SchemaNotation]] = []
 
     def require_no_waiting_consumer(self, route: str) -> None:
         """Raise `WiringError` if a consumer would miss an event that is published live on the route."""

@@ -70,6 +70,7 @@ class HandlerInputs:
     :param dropped: gets the events that were not delivered, by reason
     :param provisional: whether provisional results become open. Otherwise the offset passes them
     :param counts_shared: whether it counts the events that no partition can use
+    :param omits_fields: as for `Intake`
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class HandlerInputs:
         provisional: bool,
         reads_outboxes: bool,
         counts_shared: bool = True,
+        omits_fields: bool = False,
     ) -> None:
         self._context = context
         self._route = route
@@ -91,7 +93,7 @@ class HandlerInputs:
         self._dropped = dropped
         self._provisional = provisional
         self._reads_outboxes = reads_outboxes
-        self._intake = Intake(route, context.diagnostics.refusals)
+        self._intake = Intake(route, context.diagnostics.refusals, omits_fields=omits_fields)
         self.accounts = Accounts(route, context.me.clock.mono_ns())
         self._counts_shared = counts_shared
         DeadLetterAccounts(

@@ -75,6 +75,8 @@ class HandlerDefinition(TaskDefinition):
     """A function for the events of one durable route, or for those of one partition."""
 
     kind: ConsumerKind = "handler"
+    #: whether it accepts values with any further fields, and omits those
+    omits_fields = False
 
     def __init__(
         self,
@@ -186,7 +188,12 @@ class HandlerRunner(TaskRunner):
         reading = context, route, definition.options, self._state, definition.dropped
         provisional = definition.spec.provisional
         self._inputs: HandlerInputs = (
-            HandlerInputs(*reading, provisional=provisional, reads_outboxes=checkpoints.is_local)
+            HandlerInputs(
+                *reading,
+                provisional=provisional,
+                reads_outboxes=checkpoints.is_local,
+                omits_fields=definition.omits_fields,
+            )
             if definition.partitioner is None
             else HandlerPartitionInputs(*reading, int(definition.name.task), provisional=provisional)
         )
@@ -459,7 +466,9 @@ class HandlerRunner(TaskRunner):
             return None
         if event.payload is None and event.payload_reference is None:
             return None
-        item = converted_item(event, self.dead.description_of(letter))
+        item = converted_item(
+            event, self.dead.description_of(letter), omits_fields=self.definition.omits_fields
+        )
         return None if item.unusable else item.events[0]
 
     def _deliver_again(self, letters: Sequence[DeadLetterRecord]) -> None:

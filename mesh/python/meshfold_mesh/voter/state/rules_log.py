@@ -14,6 +14,7 @@ from meshfold_mesh.protocol.gateways import GatewayFiles
 from meshfold_mesh.protocol.rules import EARLIER_MAX, Revision
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rules import NO_RULES, GrantedPermissions, MeshRules, parse_rules
+from meshfold_mesh.rules.gateway_schemas import GatewaySchemas
 from meshfold_mesh.rules.gateways import files_by_role, is_for
 from meshfold_mesh.voter.state.renewal_policy import RenewalPolicy
 from meshfold_security import Grant
@@ -61,6 +62,7 @@ class RulesLog:
         self._gateways: dict[str, GatewayFiles] = {}
         #: by node
         self._shares: dict[str, _Share] = {}
+        self._schemas: tuple[Revision, GatewaySchemas] | None = None
         #: counts the grants that were written while the rules changed, which triggers another reconciliation
         self.late_grants = 0
 
@@ -95,6 +97,14 @@ class RulesLog:
     def gateway_of(self, node: str) -> GatewayFiles | None:
         """Return the gateway files that are assigned to a node."""
         return next((files for files in self.gateways.values() if is_for(files, node)), None)
+
+    @property
+    def gateway_schemas(self) -> GatewaySchemas:
+        """The schemas in its gateway files."""
+        revision = self.revision
+        if self._schemas is None or self._schemas[0] is not revision:
+            self._schemas = revision, GatewaySchemas(self._rules, revision.files)
+        return self._schemas[1]
 
     @property
     def is_open(self) -> bool:

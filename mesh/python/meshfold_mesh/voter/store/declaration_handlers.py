@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections import Counter
 from collections.abc import Iterable
 from functools import cached_property
 from typing import Final
@@ -18,6 +17,7 @@ from meshfold_core.errors import FrameRejected, MeshfoldError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.schema.descriptor import parse_description
+from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.protocol.declarations import (
     DECLARATION_FIND,
     DECLARATION_LIST,
@@ -68,6 +68,7 @@ class DeclarationHandlers:
         self,
         *,
         book: GrantStore,
+        directory: Directory,
         handlers: Handlers,
         log: RaftLog,
         catalog: StoreCatalog,
@@ -75,6 +76,7 @@ class DeclarationHandlers:
         request_work: RequestWork,
     ) -> None:
         self._book = book
+        self._directory = directory
         self._log = log
         self._catalog = catalog
         self._quotas = quotas
@@ -150,6 +152,8 @@ class DeclarationHandlers:
         """Handle `declaration_find`."""
         address = Address.parse(query.route)
         await self._catalog.lead()
+        if query.of_gateway_files:
+            return FoundDeclaration(None, in_gateway_files=self._catalog.rules.gateway_schemas.of(address))
         lookup = await self._find(sender, address)
         if lookup.declared is not None or not query.with_rules:
             return lookup
@@ -189,11 +193,17 @@ class DeclarationHandlers:
             address.pattern
         )
         await self._request_work.throttle(sender, len(matches) + LIST_WORK * min(len(matches), COMPARED_MAX))
-        records = [record for _, record in self._records(heapq.nsmallest(COMPARED_MAX, matches))]
+        # A device that changes or adds a declaration cannot displace those of the others.
+        oldest = heapq.nsmallest(
+            COMPARED_MAX, matches, key=lambda text: (self._catalog.changed_at(text), text)
+        )
+        records = sorted(
+            (record for _, record in self._records(oldest)), key=lambda own: own.delivery == "latest"
+        )
         if not records:
             return None
-        votes = Counter(record.schemas[-1:] for record in records)
-        chosen = max(records, key=lambda record: (record.delivery != "latest", votes[record.schemas[-1:]]))
+        revoked = self._book.policy.revoked
+        chosen = next((own for own in records if self._directory.by_name(own.author, revoked)), records[0])
         # One device must not weaken the secrecy with which the others are read.
         if chosen.secrecy == "group" or any(record.secrecy != chosen.secrecy for record in records):
             chosen = structs.replace(chosen, secrecy="sealed")

@@ -189,6 +189,7 @@ class StoreHandlers:
         self._gauge = CapacityProbe(diagnostics.problems, self._catalog, self._monitor, self._stream)
         self._declarations = DeclarationHandlers(
             book=trust.book,
+            directory=trust.directory,
             handlers=handlers,
             log=log,
             catalog=self._catalog,

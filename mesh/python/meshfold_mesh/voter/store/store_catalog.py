@@ -326,6 +326,11 @@ class StoreCatalog:
         """A route, if it is declared."""
         return self._get(f"route/{address}", ROUTE_RECORD)
 
+    def changed_at(self, address: str) -> int:
+        """The index in the control log at which the declaration of a route was last written, or 0."""
+        saved = self._log.state.values.get(f"{PREFIX}route/{address}")
+        return 0 if saved is None else saved.version
+
     def route(self, address: str) -> RouteRecord | None:
         """A route, if it is durable."""
         record = self.declaration(address)
