@@ -57,16 +57,16 @@ def _schema_of(descriptor: dict[str, Any]) -> Schema[Any]:
     return Schema(**arguments)
 
 
-def _widest(found: FoundDeclaration) -> Schema[Any]:
+def _widest(lookup: FoundDeclaration) -> Schema[Any]:
     """Return the schema of the gateway files that reads those of all the others.
 
     :raises WiringError, SchemaMismatch: if there is none, or one is not valid
     """
-    schemas = [schema_from(notation) for _, notation in found.in_gateway_files]
+    schemas = [schema_from(notation) for _, notation in lookup.in_gateway_files]
     for schema in schemas:
         if all(reads_all_of(schema, other) for other in schemas):
             return schema
-    paths = " and ".join(dict.fromkeys(path for path, _ in found.in_gateway_files))
+    paths = " and ".join(dict.fromkeys(path for path, _ in lookup.in_gateway_files))
     raise WiringError(
         f"the schemas in {paths} conflict" if paths else "no gateway file of the rules publishes on it",
         item="schema",
@@ -113,12 +113,12 @@ class FollowedSchema:
 
     async def _look_up(self, context: RunContext) -> Schema[Any] | None:
         """Return the schema, or report why there is none."""
-        found = await self._ask(context)
+        lookup = await self._ask(context)
         try:
             if self._given.placeholders:
-                return _widest(found)
-            if found.declared is not None:
-                return found.declared.route(_schema_of).schema
+                return _widest(lookup)
+            if lookup.declared is not None:
+                return lookup.declared.route(_schema_of).schema
             why = "no node has declared that route"
         except MeshfoldError as error:
             why = error.what
