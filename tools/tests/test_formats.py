@@ -27,6 +27,7 @@ EXEMPT = {
     },
     "json": {
         "core.record_codec": "the codec",
+        "mesh.rules.gateway_schemas": "reads the gateway files of users",
         "core.schema.* core.history.layout core.history.differences": "values of users",
         "actors.runtime.inbox core.query.handlers mesh.*.value_preview": "values of users",
         "core.operators.engine_spec core.operators.operator core.operators.views": "stays in the process",
