@@ -119,7 +119,7 @@ def test_a_timer_gives_the_key_time_parent_and_taints_of_its_own_key() -> None:
             for event in graph.replay(OUT).events
         ]
         assert rows == [("a", 11, 5, [first.id], []), ("b", 11, 3, [second.id], ["TIME_ESTIMATED"])]
-        assert operator.describe().stages[-1].gauges == {"keys": 1}
+        assert operator.describe().stages[-1].gauges == {"keys": 1, "evicted": 0}
 
 
 def test_a_function_that_raises_changes_nothing_and_the_timers_of_others_fire() -> None:
@@ -157,7 +157,7 @@ def test_states_expire_in_event_time() -> None:
         assert totals == [1, 2, 1]
         times = range(100, 9000)
         graph.publish_many(IN, [1] * len(times), times=times, keys=[str(time) for time in times])
-        assert operator.describe().stages[-1].gauges == {"keys": 11}
+        assert operator.describe().stages[-1].gauges == {"keys": 11, "evicted": 0}
         # The origins of the last 4096 keys are remembered.
         assert sum(map(len, operator.checkpoint())) < 100_000
 

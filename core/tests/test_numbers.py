@@ -293,7 +293,7 @@ def test_running_aggregates_hold_a_bounded_number_of_keys() -> None:
         assert [event.value for event in seen][-2:] == [4.0, 5.0]
     refused: tuple[Callable[[Any], Any], ...] = (
         lambda pipe: pipe.map(abs, keys_max=2),
-        lambda pipe: pipe.scan(max, 0.0, keys_max=2),
+        lambda pipe: pipe.scan(max, 0.0, keys_max=0),
         lambda pipe: pipe.map(mean(2), keys_max=0),
     )
     for wrong in refused:

@@ -251,8 +251,11 @@ def test_a_wrong_clock_neither_holds_nor_drops_events_in_a_merge_by_time(clock: 
     assert [(time - START) // S for time, _ in reader.results_of("honest")] == seconds
 
 
-def test_a_producer_with_too_many_keys_evicts_only_its_own() -> None:
-    reader = Reader(lambda graph: graph.pipe(IN).scan(mf.count(), keys_max=10))
+@pytest.mark.parametrize(
+    "count", [(mf.count(),), (lambda count, _: count + 1, 0)], ids=["aggregate", "function"]
+)
+def test_a_producer_with_too_many_keys_evicts_only_its_own(count: tuple[Any, ...]) -> None:
+    reader = Reader(lambda graph: graph.pipe(IN).scan(*count, keys_max=10))
     random = Random(1)
     counts = Counter[str]()
     for step in range(600):
@@ -264,7 +267,7 @@ def test_a_producer_with_too_many_keys_evicts_only_its_own() -> None:
         if step % 170 == 0:
             reader.restart()
     assert reader.faults == {("bad", "keys")}
-    assert reader.operator.describe().stages[0].gauges["keys"] == 10
+    assert reader.operator.describe().stages[-1].gauges["keys"] == 10
 
 
 BUFFERS: dict[str, Callable[[mf.Graph], mf.Pipeline[Any]]] = {

@@ -36,6 +36,7 @@ STAGES: dict[str, Callable[[Pipeline[int]], Pipeline[Any]]] = {
     "few keys": lambda numbers: numbers.scan(sum_(), keys_max=3),
     "function": lambda numbers: numbers.scan(lambda total, value: total + value, 0),
     "timers": lambda numbers: numbers.process(remind, 0, on_timer=ring, expire="4s"),
+    "timers of few keys": lambda numbers: numbers.process(remind, 0, on_timer=ring, keys_max=3),
     "count window": lambda numbers: numbers.window(3),
     "time window": lambda numbers: numbers.filter(bool).window(width="4s", slide="2s"),
     "session": lambda numbers: numbers.window(gap="3s", aggregate=sum_()),

@@ -618,7 +618,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "interval_join" => interval::build(with, false),
         "join_latest" => join::latest(with),
         "key" => compute::key(with),
-        "key_results" => Ok(user_state::key_results()),
+        "key_results" => user_state::key_results(with),
         "left_join" => interval::build(with, true),
         "lookup_join" => lookup::build(with),
         "map" => compute::map(with),

@@ -4,7 +4,8 @@
 //! - `with_time` gives it `[key, value, time, watermark, until, due]`. The callback fires the key's timers up to `until`,
 //!   and then takes the value, if there is a time. `due` is the watermark at which the key will be passed again. At the
 //!   end of the input, the watermark is `i64::MAX`.
-//! - `key_results` behind that takes rows. Each is `[kind, key, time, value]`; see `Kind`.
+//! - `key_results` behind that takes rows. Each is `[kind, key, time, value]`; see `Kind`. Beyond `keys_max`, it
+//!   evicts a key, and `with_time` passes that key to the callback without a time and without a watermark.
 //!
 //! A timer may set the next one. So `with_time` passes one key that is due at a time, and waits for its rows.
 
@@ -221,6 +222,20 @@ impl WithTime {
             })
     }
 
+    /// Have the callback delete the state of a key. The results of its timers are missing.
+    fn evict(&mut self, key: Key, now: i64, out: &mut Out) {
+        if self.watermarks.clock.fires_early
+            && let Some(due) = self.watermarks.due_of(&key)
+        {
+            self.watermarks
+                .lose_result(Cause::StateLimit, &key, (due, due), out);
+        }
+        self.watermarks.forget(&key);
+        let (none, name) = (|| Value::None, value_of(key.clone()));
+        let arguments = [name, none(), none(), none(), none(), Value::Int(NOTHING)];
+        out.emit(blank(key, Value::List(arguments.into()), now));
+    }
+
     fn call_with(&mut self, mut item: Item, out: &mut Out) {
         let (key, time, behind) = (item.key.clone(), item.time, self.watermarks.clock.behind);
         let is_ordered = self.watermarks.is_ordered(&key, &item.origin);
@@ -291,6 +306,9 @@ impl Operator for WithTime {
                     _ => None,
                 };
                 self.proceed(waiting, out);
+            }
+            FEEDBACK if matches!(item.value, Value::Bool(true)) => {
+                self.evict(item.key.clone(), item.ingest, out);
             }
             FEEDBACK => {
                 self.watermarks.schedule(&item.key, item.time);
@@ -381,15 +399,24 @@ impl Kind {
     const DUE: i64 = 5;
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Limit {
+    #[serde(default = "keys_default")]
+    keys_max: usize,
+}
+
+/// Its feedback has a key with the time at which it is due, or with the value true if it was evicted.
 struct KeyResults {
     /// The latest item of each key that has a state, without its value, and with the taints of all its items.
     latest: Keyed<Option<Item>>,
 }
 
-pub(super) fn key_results() -> Box<dyn Operator> {
-    Box::new(KeyResults {
-        latest: Keyed::new(keys_default()),
-    })
+pub(super) fn key_results(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    let Limit { keys_max } = config(with)?;
+    Ok(Box::new(KeyResults {
+        latest: Keyed::new(keys_max),
+    }))
 }
 
 impl KeyResults {
@@ -403,11 +430,16 @@ impl KeyResults {
         let key = key.key();
         match (*kind, value) {
             (Kind::TAKEN, _) => {
-                let latest = &mut self.latest.touch(&key).state;
-                let taints = latest.as_ref().map_or(0, |latest| latest.taints);
-                let latest = latest.insert(item.clone().made());
+                self.latest.charge(&key, item, out);
+                if let Some((gone, _)) = self.latest.evict_for(&key) {
+                    out.side(FEEDBACK, blank(gone, Value::Bool(true), item.ingest));
+                }
+                let entry = self.latest.touch(&key);
+                let taints = entry.state.as_ref().map_or(0, |latest| latest.taints);
+                let latest = entry.state.insert(item.clone().made());
                 latest.origin = Origin::LOCAL;
                 latest.mark(taints);
+                latest.mark(std::mem::take(&mut entry.mark));
             }
             (Kind::RESULT, _) => {
                 let mut result = self.latest.get(&key)?.state.clone()?;
@@ -459,7 +491,7 @@ impl Operator for KeyResults {
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
-        vec![("keys", self.latest.len() as u64)]
+        self.latest.gauges().to_vec()
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {

@@ -9,7 +9,7 @@ Invariants:
 - A call works on a copy of its key's value. If it raises, it changes no value or timer, and emits nothing.
 - A failed timer is kept and retried. Later timers of the same key wait for it, but other keys and values do
   not. After a savepoint the timer is removed instead, because the consumer retries the whole step.
-- A key with a timer does not expire.
+- A key with a timer does not expire. Only `keys_max` evicts it.
 """
 
 from __future__ import annotations
@@ -163,9 +163,14 @@ class Process(Fold):
     ) -> tuple[_Row, ...]:
         """Act on the timers and the expiry of a key up to `until`, and then on a value if there is a `time`.
 
+        Without a time and a watermark, the engine has evicted the key.
+
         :param due: the watermark at which the engine will call for this key again
         """
         rows: list[_Row] = []
+        if time is None and watermark is None:
+            self._forget(key, rows)
+            return tuple(rows)
         if watermark == _END:
             self._end(rows)
             return tuple(rows)

@@ -45,6 +45,7 @@ from meshfold_core.operators.stage import (
     Stateful,
     combined,
     computed,
+    key_limit,
 )
 from meshfold_core.operators.value_queue import ValueQueue
 from meshfold_core.operators.value_stream import ValueFeed, ValueStream
@@ -563,6 +564,7 @@ class Pipeline(Generic[T, End]):
         *,
         expire: EventDuration | None = None,
         out_of_orderness: EventDuration = "0s",
+        keys_max: int | None = None,
     ) -> Pipeline[S, End]: ...
 
     @overload
@@ -574,6 +576,7 @@ class Pipeline(Generic[T, End]):
         with_result: Literal[True],
         expire: EventDuration | None = None,
         out_of_orderness: EventDuration = "0s",
+        keys_max: int | None = None,
     ) -> Pipeline[U, End]: ...
 
     def scan(
@@ -602,18 +605,19 @@ class Pipeline(Generic[T, End]):
             long. In a stage with several inputs, an event of any of them counts. By default state never
             expires
         :param out_of_orderness: see `process`. By default values are processed as they arrive
-        :param keys_max: the number of partition keys for which an aggregate keeps state; see `map`
-        :raises WiringError: if `initial` cannot be copied, `keys_max` is below 1 or given without an
-            aggregate, or `initial` or `with_result` is given with one
+        :param keys_max: the maximum number of keys with a state; see `map`
+        :raises WiringError: if `initial` cannot be copied, `keys_max` is below 1, or `initial` or
+            `with_result` is given with an aggregate
         """
         if isinstance(f, Aggregate):
             reject_unused("an aggregate", "a function", with_result=with_result, initial=initial is not None)
         values = self.stage(*sort_stages(None, out_of_orderness, None))
         if isinstance(f, Aggregate):
             return values.map(f, keys_max=keys_max, expire=expire)
-        scan = computed("spread", Scan(f, initial, with_result=with_result), "scan", keys_max)
-        if expire is not None:
-            return values.process(scan_as_process(f, with_result=with_result), initial, expire=expire)
+        scan = computed("spread", Scan(f, initial, with_result=with_result), "scan")
+        if expire is not None or keys_max is not None:
+            on_value = scan_as_process(f, with_result=with_result)
+            return values.process(on_value, initial, expire=expire, keys_max=keys_max)
         return values.stage(Stage("with_key"), scan, Stage("carry"))
 
     def process(
@@ -626,6 +630,7 @@ class Pipeline(Generic[T, End]):
         event_time: Callable[[T], Instant] | Expr | None = None,
         out_of_orderness: EventDuration = "0s",
         idle: Duration | None = None,
+        keys_max: int | None = None,
     ) -> Pipeline[U, End]:
         """Process values with keyed state and event-time timers, like Flink's `KeyedProcessFunction`.
 
@@ -663,14 +668,17 @@ class Pipeline(Generic[T, End]):
             each value waits for the watermark of its key, so that values and timers come in time order. A
             value that is further behind is dropped, and counted as `late`
         :param idle: after how long `status` names an origin that timers wait for. The default is 5 minutes
-        :raises WiringError: if `initial` cannot be copied, or a function is async
+        :param keys_max: the maximum number of keys with a state; see `map`. The timers of an evicted key do
+            not fire, which later stages see as a gap
+        :raises WiringError: if `initial` cannot be copied, `keys_max` is below 1, or a function is async
         """
         expire_ns = None if expire is None else event_ns(expire, "expire")
         process = computed("spread", Process(on_value, initial, on_timer, expire_ns), "process")
         sort = sort_stages(event_time, out_of_orderness, idle, early=on_timer is not None)
         time, clock = event_clock(None if sort else event_time, None, "0s", "0s", idle, None)
         config = {"clock": {**clock, "early": on_timer is not None}, "expire": expire_ns}
-        return self.stage(*sort, *time, Stage("with_time", config), process, Stage("key_results"))
+        results = Stage("key_results", key_limit(keys_max))
+        return self.stage(*sort, *time, Stage("with_time", config), process, results)
 
     @overload
     def reduce(
@@ -684,7 +692,13 @@ class Pipeline(Generic[T, End]):
 
     @overload
     def reduce(
-        self, f: Callable[[U, T], U], initial: U, *, trigger: Route[Any], expire: EventDuration | None = None
+        self,
+        f: Callable[[U, T], U],
+        initial: U,
+        *,
+        trigger: Route[Any],
+        keys_max: int | None = None,
+        expire: EventDuration | None = None,
     ) -> Pipeline[U, End]: ...
 
     def reduce(
@@ -706,7 +720,8 @@ class Pipeline(Generic[T, End]):
         >>> graph.latest(mirror).value
         23.0
 
-        :param keys_max: the number of partition keys for which an aggregate keeps state; see `map`
+        :param keys_max: the maximum number of keys with a state; see `map`. A result that waits for the
+            trigger does not count
         :param expire: the state TTL in event time; see `scan`
         :raises WiringError: in the same cases as `scan`
         """

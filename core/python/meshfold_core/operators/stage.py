@@ -296,6 +296,16 @@ class Scan(Fold):
         return result
 
 
+def key_limit(keys_max: int | None) -> dict[str, int | None]:
+    """Return the setting that limits the keys of a stage.
+
+    :raises WiringError: if it is below 1
+    """
+    if keys_max is not None and keys_max < 1:
+        raise WiringError(f"keys_max cannot be {keys_max}", fix="use at least 1", item="keys_max")
+    return {"keys_max": keys_max}
+
+
 def computed(
     way: str, f: Callable[..., Any] | Expr | Aggregate[Any], kind: str, keys_max: int | None = None
 ) -> Stage:
@@ -307,11 +317,9 @@ def computed(
     if keys_max is not None and not isinstance(f, Aggregate):
         raise WiringError(
             "keys_max was given without an aggregate",
-            fix="omit it: a function has no limit on its keys",
+            fix="omit it: this stage has no state",
             item="keys_max",
         )
-    if keys_max is not None and keys_max < 1:
-        raise WiringError(f"keys_max cannot be {keys_max}", fix="use at least 1", item="keys_max")
     if isinstance(f, Expr):
         return Stage(kind, {"expr": f.form})
     if isinstance(f, Aggregate):
@@ -319,7 +327,7 @@ def computed(
             raise WiringError(
                 f"{f.what}() needs a window", fix=f"use window(..., aggregate={f.what}(...))", item=f.what
             )
-        return Stage("rolling", {"aggregate": f.form, "size": f.size, "keys_max": keys_max})
+        return Stage("rolling", {"aggregate": f.form, "size": f.size, **key_limit(keys_max)})
     if not callable(f):
         raise WiringError(f"{f!r} cannot be called", fix="use a function or an expression", item=kind)
     return Stage("foreign", {"way": way}, function=f)
