@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from meshfold_core.errors import DecodeError, SchemaMismatch
+from meshfold_core.errors import DecodeError
 from meshfold_core.kernel.queue_note import QueueNote
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.delivery.batch import Batch
@@ -105,10 +105,7 @@ class GraphReader(DurableReader):
         return None if seeker.start is None else seeker.start[0]
 
     async def _take(self, batch: Batch) -> None:
-        """Deliver the new events of a batch, or count them as dropped.
-
-        :raises SchemaMismatch: if the route does not read their schema
-        """
+        """Deliver the new events of a batch, or count them as dropped. It raises the errors of `_deliver`."""
         if batch.missed:
             self._drop(batch, batch.loss_reason, batch.missed)
         if batch.has_reader_reports and self._reads_progress:
@@ -132,12 +129,6 @@ class GraphReader(DurableReader):
                     stop = min(end, done + self._step_events)
                     await self._step(batch.part(done, stop))
                     done = stop
-        except SchemaMismatch as error:
-            if not self.route.placeholders:
-                raise
-            # One of the routes that match must not stop the others.
-            self._drop(batch, "schema", batch.count - done)
-            self._refusals.reject_values(batch.sender, batch.route.text, error.what)
         except DecodeError:
             self._refusals.reject("batch", self.route.text)
             self._drop(batch, "link_loss", batch.count - done)

@@ -14,6 +14,7 @@ from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch, Tai
 from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.schema.codec import identity_of
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
@@ -91,7 +92,7 @@ class DurableReader(Bridge):
             except MeshfoldError as error:
                 self._fail(error)
                 self._scope.report("reading", f"{self.route.text} is not read: {error}")
-                if isinstance(error, SchemaMismatch | WiringError | TaintExceeded):
+                if isinstance(error, SchemaMismatch | WiringError):
                     return
                 await asyncio.sleep(REFUSED_S)
 
@@ -131,10 +132,42 @@ class DurableReader(Bridge):
     async def _deliver(self, batch: Batch, skip: int = 0, *, keep: bool = True) -> None:
         """Push a batch without its first `skip` events. Wait until the graph has processed all.
 
+        A batch that is malformed, or whose schema or taints the route does not accept, counts as dropped.
+
         :param keep: see `ReaderQueues.delivering`
-        :raises SchemaMismatch: if it has a schema that the route neither has nor converts
-        :raises TaintExceeded: if the route does not allow its taints
+        :raises SchemaMismatch: if this program has to be changed to read the route
         """
+        try:
+            await self._push(batch, skip, keep=keep)
+        except SchemaMismatch as error:
+            if await self._needs_other_program(batch):
+                raise
+            self._refusals.reject_values(batch.sender, batch.route.text, error.what)
+            self._drop(batch, "schema", batch.count - skip)
+        except (DecodeError, TaintExceeded) as error:
+            self._refusals.reject("batch" if isinstance(error, DecodeError) else "limit", self.route.text)
+            self._drop(batch, "link_loss", batch.count - skip)
+
+    async def _needs_other_program(self, batch: Batch) -> bool:
+        """Return whether a batch is unreadable because of the route's declaration, and not of its writer.
+
+        One of the routes that match a placeholder must not stop the others.
+        """
+        if self.route.placeholders or self._log_reader is None:
+            return False
+        address = batch.route.addr
+        state = self._log_reader.route_states.get(address.text)
+        if state is not None and identity_of(state.schema) == batch.schema_id:
+            return address.site is not None or self._log.proofs.owns(address, batch.sender)
+        while True:
+            try:
+                return await self._log.awaits_newer_program(batch)
+            except MeshfoldError as error:
+                if not error.retryable:
+                    return False
+                await asyncio.sleep(REFUSED_S)
+
+    async def _push(self, batch: Batch, skip: int, *, keep: bool) -> None:
         graph = self._graph
         ids = (batch.producer, batch.incarnation)
         if ids == (graph.producer, graph.incarnation):
@@ -151,12 +184,7 @@ class DurableReader(Bridge):
             forget_producer(graph, self._queues.route, *ids)
             self._inlet.expect(*ids, before_seq)
         async with self._delivering(batch, keep=keep):
-            try:
-                taken = self._intake.push(self._inlet, batch)
-            except DecodeError:
-                self._refusals.reject("batch", self.route.text)
-                self._drop(batch, "link_loss", batch.count - skip)
-                return
+            taken = self._intake.push(self._inlet, batch)
             account.last_seq = taken.last_seq
             count = account.pending = taken.delivered + taken.held
             account.offered += count
