@@ -1,0 +1,169 @@
+"""The honest parties: two meters, and a centre that reads their fleet in every way."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import defaultdict
+from typing import Any, Final
+
+import meshfold as mf
+from mesh.tests.support.node_parts import control_of
+from meshfold.testing import SimulatedMesh
+from meshfold_core.concurrency.tasks import first_of
+
+CENTRE: Final = "centre"
+METERS: Final = ("meter-1", "meter-2")
+#: The names of the attacker's node, of its consumer, and of its site.
+THIEF: Final = "thief"
+LINE: Final = f"{THIEF}-line"
+SHIP: Final = "ship"
+#: The site of the meters if the attacker is another site.
+FIELD: Final = "field"
+CONSUMERS: Final = ("own-sums", "shared-totals", "running-sums", "recorder")
+WIDTH_S: Final = 4
+
+LITRES: Final = mf.route("{meter}/flow/litres", int, retention="30d")
+LEVEL: Final = mf.route("{meter}/tank/level", int, latest=True)
+PULSE: Final = mf.route("{meter}/flow/pulse", int)
+SUMS: Final = mf.route("centre/flow/sums", int, retention="30d")
+TOTALS: Final = mf.route("centre/flow/totals", int, retention="30d")
+RUNNING: Final = mf.route("centre/flow/running", int, retention="30d")
+DOUBLE: Final = mf.call("centre/sums/double", int, int)
+
+RULES: Final = f"""
+[roles.centre]
+reads = ["*/flow/>", "*/tank/>", "*/flow/>@*", "*/tank/>@*"]
+runs = ["running-sums"]
+[roles.meter]
+calls = ["centre/sums/double"]
+[roles.line]
+runs = ["{LINE}"]
+[nodes]
+centre = ["{CENTRE}"]
+meter = ["meter-*"]
+"""
+
+#: By what was observed.
+Results = dict[str, Any]
+
+
+class Plant:
+    """:param field: the mesh of the meters, which may be that of the centre"""
+
+    def __init__(self, mesh: SimulatedMesh, field: SimulatedMesh) -> None:
+        self.mesh = mesh
+        self._field = field
+        self._litres = LITRES if field is mesh else LITRES.at_site("*")
+        self._level = LEVEL if field is mesh else LEVEL.at_site("*")
+        self._seen = defaultdict[str, set[tuple[str | None, int]]](set)
+        #: the start of a window, in the time of the mesh
+        self._start_s = self._start_ns = 0
+
+    async def start(self) -> None:
+        await self.mesh.start((CENTRE, self._centre))
+        await self._field.start(*METERS)
+
+    def begin(self) -> None:
+        """Make the start of the next window the time 0, so that all runs have the same windows."""
+        self._start_s = int(self.mesh.elapsed_s // WIDTH_S + 1) * WIDTH_S
+        self._start_ns = round(time.time_ns() / 1e9 - self.mesh.elapsed_s + self._start_s) * 10**9
+
+    async def wait_until(self, time_s: float) -> None:
+        left_s = self._start_s + time_s - self.mesh.elapsed_s
+        assert left_s >= 0, f"the step before {time_s} s has taken {-left_s:.1f} s too long"
+        await self.mesh.advance(left_s)
+
+    async def measure(self, since_s: int, until_s: int) -> None:
+        """Publish in the middle of each window."""
+        for time_s in range(since_s + WIDTH_S // 2, until_s, WIDTH_S):
+            await self.wait_until(time_s)
+            for name in METERS:
+                meter = self._field.node(name)
+                assert meter is not None, f"{name} has ended"
+                for route in (LITRES, LEVEL, PULSE):
+                    await meter.publish(route.of(name), time_s)
+
+    async def restart(self) -> None:
+        for name in ("hub", CENTRE) if self._field is self.mesh else ("hub", "link-1", CENTRE):
+            await self.mesh.restart(name)
+        for name in METERS:
+            await self._field.restart(name)
+
+    async def _centre(self, node: mf.Node, stop: asyncio.Event) -> None:
+        litres = self._litres
+        self._seen["stream"].clear()
+        self._seen.pop("live", None)
+        node.pipe(litres).window(width=f"{WIDTH_S}s", aggregate=mf.sum_()).into(SUMS, name="own-sums")
+        shared = node.pipe(litres).key_by(lambda _: "all")
+        shared.window(width=f"{WIDTH_S}s", idle=WIDTH_S, aggregate=mf.count()).into(
+            TOTALS, name="shared-totals"
+        )
+
+        @node.pipeline("running-sums", failover=True)
+        def add_up(graph: mf.Graph) -> None:
+            graph.pipe(litres).scan(mf.sum_()).into(RUNNING)
+
+        @node.on(litres, name="recorder")
+        async def record(event: mf.Event[int]) -> None:
+            self._note("handler", event)
+
+        @node.serve(DOUBLE)
+        async def double(number: int) -> int:
+            return 2 * number
+
+        async def read_stream() -> None:
+            async for event in node.stream(litres, since="first"):
+                self._note("stream", event)
+
+        node.read(self._level)
+        node.read(PULSE)
+        node.graph.observe(PULSE, lambda event: self._note("live", event))
+        await first_of(stop.wait(), read_stream())
+
+    def _is_honest(self, event: mf.Event[int]) -> bool:
+        return set((event.device or "").split("/")) <= {*METERS, FIELD}
+
+    def _note(self, reader: str, event: mf.Event[int]) -> None:
+        if self._is_honest(event):
+            self._seen[reader].add((event.device, event.value))
+
+    async def results(self, retired_s: int, until_s: int) -> Results:
+        """Return the results that only depend on the honest parties, and which shared ones are final."""
+        centre = self.mesh.node(CENTRE)
+        assert centre is not None, "the centre has ended"
+        results: Results = {reader: sorted(seen) for reader, seen in self._seen.items()}
+        for route in (self._litres, SUMS, RUNNING):
+            results[route.text] = sorted(
+                (event.device, self._window(event), event.value, event.provisional, _losses(event))
+                for event in await centre.history(route)
+                if self._is_honest(event) and self._window(event) < until_s
+            )
+        latest = centre.graph.latest_by_key(self._level).values()
+        results["latest"] = sorted((event.device, event.value) for event in latest if self._is_honest(event))
+        final = {self._window(event) for event in await centre.history(TOTALS) if not event.provisional}
+        own = {window for _, window, *_ in results[SUMS.text]}
+        results["final totals"] = sorted(window for window in final & own if window >= retired_s)
+        if self._field is self.mesh and (meter := self.mesh.node(METERS[0])):
+            results["call"] = await meter.call(DOUBLE, 21)
+        return results
+
+    def _window(self, event: mf.Event[int]) -> int:
+        return (event.time - self._start_ns) // (WIDTH_S * 10**9) * WIDTH_S
+
+    def records(self, attacker: list[str]) -> list[str]:
+        """Return the keys in the control log that name an honest object, and not the attacker."""
+        hub = self.mesh.node("hub")
+        assert hub is not None, "the voter has ended"
+        keys = [
+            re.sub("[0-9a-f]{8,}", "ID", key)
+            for key in control_of(hub).log.state.values
+            if any(name in key for name in (CENTRE, *METERS, *CONSUMERS))
+            and not any(name in key for name in attacker)
+        ]
+        return sorted(set(keys))
+
+
+def _losses(event: mf.Event[int]) -> list[str]:
+    return sorted({"STATE_PARTIAL", "DELIVERY_DROPPED"}.intersection(event.taints))

@@ -1,0 +1,40 @@
+"""Retiring an attacker ends its attack. A seed always gives the same run."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from meshfold_core.model.registry import FrameKind
+from testing.tests.attack.records import Records
+from testing.tests.attack.reports import Reports, kinds_of_news
+from testing.tests.attack.run import COMMAND, SENDERS, differences, run
+from testing.tests.life.neighbours.hostile_requests import declared_calls
+from tools.formats import codecs
+
+SEEDS = range(1, 101)
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.slow if seed <= 3 else pytest.mark.soak) for seed in SEEDS]
+)
+def test_the_others_work_again_once_the_attacker_is_retired(seed: int) -> None:
+    sender = SENDERS[seed % len(SENDERS)]
+    results, sent = run(sender, seed)
+    if found := differences(sender, results):
+        pytest.fail("\n".join([f"{COMMAND} --seeds {seed}", *found]), pytrace=False)
+    if sender == "site":
+        names = [name for name in codecs() if name.startswith("site_call.") and name.endswith(".request")]
+        kinds = [f"site {name.split('.')[1]}" for name in names]
+    else:
+        kinds = [*(call.name for call in declared_calls()), *(kind.name for kind in FrameKind)]
+    assert not {*kinds, *kinds_of_news()} - set(sent)
+
+
+def test_each_kind_of_entry_that_a_producer_may_state_is_drawn() -> None:
+    records = Records(Random(1))
+    records.add("", "name")
+    records.add("", b"12345678")
+    reports = Reports(Random(1), records)
+    assert [kind for kind in kinds_of_news() if not reports.entry(kind)] == ["Unread"]
