@@ -14,7 +14,8 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshfold_core.errors import ConfigError, FrameRejected
-from meshfold_security.keys import SECRET_BYTES, check_random_source, load_secret, save_secret, verify
+from meshfold_security.derived_keys import SECRET_BYTES
+from meshfold_security.keys import check_random_source, load_secret, save_secret, verify
 
 __all__ = ("PackKey", "is_pack_key", "pack_digest", "signs_pack")
 
