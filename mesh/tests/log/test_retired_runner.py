@@ -96,6 +96,12 @@ async def supersede_current_state(node: mf.Node) -> None:
     await node.admin.query(CONSUMER_REGISTER, report)
 
 
+async def supersede_as_plain_writer(node: mf.Node) -> None:
+    """Do the same without ever joining the producer group of the consumer."""
+    await node.publish(ALARMS, -1, until="broker")
+    await supersede_current_state(node)
+
+
 async def attacked(
     mesh: SimulatedMesh, attack: Any, *, is_standby: bool = False
 ) -> tuple[mf.Node, list[int]]:
@@ -133,19 +139,20 @@ async def test_forged_outputs_suppress_none_after_the_retirement(
 
 
 @pytest.mark.parametrize(
-    ("attack", "problem"),
+    ("attack", "is_standby", "problem"),
     [
-        (store_future_claim, "which its election has not issued"),
-        (supersede_current_state, "readers skip the results of the consumer alarm"),
+        (store_future_claim, False, "which its election has not issued"),
+        (supersede_current_state, False, "readers skip the results of the consumer alarm"),
+        (supersede_as_plain_writer, True, "readers skip the results of the consumer alarm"),
     ],
 )
 async def test_status_names_a_damaged_checkpoint_and_a_rewind_repairs_it(
-    simulated_mesh: SimulatedMesh, attack: Any, problem: str
+    simulated_mesh: SimulatedMesh, attack: Any, is_standby: bool, problem: str
 ) -> None:
     mesh = simulated_mesh
-    kiln, paged = await attacked(mesh, attack)
+    kiln, paged = await attacked(mesh, attack, is_standby=is_standby)
     await kiln.publish(CELSIUS, 2)
-    await mesh.advance("20s")
+    await mesh.advance("70s" if is_standby else "20s")
     status = " ".join((await mesh.command("status", check=False)).out.split())
     assert problem in status
     assert "`meshfold consumer seek alarm --to first`" in status
@@ -155,5 +162,5 @@ async def test_status_names_a_damaged_checkpoint_and_a_rewind_repairs_it(
     await mesh.advance("15s")
     pager = mesh.node("pager")
     assert pager is not None
-    assert [event.value for event in await pager.history(ALARMS)] == [1, 2, 3]
+    assert [event.value for event in await pager.history(ALARMS) if event.value > 0] == [1, 2, 3]
     assert "consumer alarm" not in (await mesh.command("status", check=False)).out

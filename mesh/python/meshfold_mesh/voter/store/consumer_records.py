@@ -250,9 +250,13 @@ class ConsumerRecords:
         """See `PendingCommand.is_superseded`."""
         state = record.producer + record.progress.state_id
         outputs = self._catalog.outputs(record) if record.token else []
-        entries = (self._supersessions.of_address(address.text).get(state) for address in outputs)
-        is_superseded = any(known is not None and known.superseded_ns < NEVER for known in entries)
-        return is_superseded and self._retired_runners(record.name) > 0
+        # Superseding needs a writer of the route, but no member of the producer group.
+        return any(
+            self._trust.is_retired(Identity.parse(writer.identity))
+            for address in outputs
+            if self._supersessions.of_address(address.text).get(state, Supersession()).superseded_ns < NEVER
+            for writer in self._catalog.writers(address.text).values()
+        )
 
     def _expired_ns(self, reader: Identity, inputs: Sequence[Address]) -> int:
         times_ns = (
