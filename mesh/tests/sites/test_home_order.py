@@ -143,6 +143,30 @@ def test_a_table_that_is_delayed_beyond_offline_max_marks_the_results_until_a_re
     simulate(scenario)
 
 
+def test_no_event_waits_for_the_table_of_a_removed_site() -> None:
+    async def scenario(centre: SimulatedMesh) -> None:
+        options = 'priority = ["edge/fuel/litres"]\nbudget = "100kB/hour"\noffline_max = "30d"'
+        edge = await (await link_ship(centre, options)).start("edge")
+        office = await centre.start("office")
+        bill(office)
+        seen: list[float] = []
+        fuel = mf.route("edge/fuel/{stream}", float, retention="7d")
+        office.on(fuel.at_site("ship"), name="fuel")(lambda value: seen.append(value))
+        await deliver(centre, edge, [10])
+        await stored(centre, office, BILLS, 1)
+        await edge.publish(PICTURES, random.randbytes(90_000))
+        await centre.advance(10)
+        await deliver(centre, edge, [20])
+        await centre.advance(10)
+        assert (len(await office.history(BILLS)), seen) == (1, [10, 1])
+        await centre.command("link rm ship --yes")
+        history = await stored(centre, office, BILLS, 2)
+        assert (history.values, marked(history)) == ([10, 10], [10])
+        await centre.until(lambda: seen == [10, 1, 1])
+
+    simulate(scenario)
+
+
 def test_routes_with_priority_do_not_wait_for_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incoming_progress, "LISTED_MAX", 1)
 

@@ -14,6 +14,8 @@ from testing.tests.life.neighbours.hostile_requests import declared_calls
 from tools.formats import codecs
 
 SEEDS = range(1, 101)
+#: Seeds with which a site has had frames held back, and has named producers that never send.
+SITE_SEEDS = (4,)
 
 
 @pytest.mark.parametrize(
@@ -30,6 +32,12 @@ def test_the_others_work_again_once_the_attacker_is_retired(seed: int) -> None:
     else:
         kinds = [*(call.name for call in declared_calls()), *(kind.name for kind in FrameKind)]
     assert not {*kinds, *kinds_of_news()} - set(sent)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SITE_SEEDS)
+def test_no_result_waits_for_a_removed_site(seed: int) -> None:
+    assert not differences("site", run("site", seed).results)
 
 
 def test_each_kind_of_entry_that_a_producer_may_state_is_drawn() -> None:

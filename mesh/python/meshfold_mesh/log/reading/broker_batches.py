@@ -30,6 +30,7 @@ from meshfold_mesh.log.entry import (
     has_gaps,
     is_from_voter,
     is_progress,
+    is_retirement,
     is_snapshot,
 )
 from meshfold_mesh.log.offset import ReaderOffset
@@ -376,8 +377,9 @@ class BrokerBatches:
         if order is not None and order.has_taken(frame):
             return None
         order = order if order is not None and order.applies_to(route) else None
+        ends_wait = order is not None and order.has_waiting(route) and is_retirement(Header.parse(frame.data))
         # In a mirror, a progress report also says how far the routes of its site are complete.
-        is_unwanted = not self.progress and is_progress(frame.data)
+        is_unwanted = not (self.progress or ends_wait) and is_progress(frame.data)
         is_unwanted = is_unwanted and (order is None or is_from_voter(Header.parse(frame.data)))
         is_unwanted = is_unwanted and not (self.reads_gaps and has_gaps(Header.parse(frame.data)))
         is_unwanted |= is_snapshot(frame.data) and not self.reads_snapshots and await self._has_both(route)
@@ -394,6 +396,10 @@ class BrokerBatches:
             frame, action, self.deduplicator, may_skip=self._may_skip(route), payloads=self.reads_payloads
         )
         if opened is None:
+            return None
+        if order is not None and ends_wait:
+            # The held frames precede the end of their origins, which the voters repeat.
+            order.end_site(route)
             return None
         if route.addr.site is not None and not is_from_voter(opened.header):
             self._take_mirrored(frame, opened, order)

@@ -274,6 +274,17 @@ class HomeOrder:
                 site.is_overdue = True
                 self._active[site] = None
 
+    def has_waiting(self, route: Route[Any]) -> bool:
+        """Return whether frames of the site of a route wait."""
+        return self._site(route) in self._waiting
+
+    def end_site(self, route: Route[Any]) -> None:
+        """Release the frames of the site of a route, because it was removed. Call it only if some wait."""
+        site = self._site(route)
+        assert site is not None
+        site.is_overdue = True
+        self._active[site] = None
+
     def _next_site(self) -> _Site | None:
         while self._active:
             site = next(iter(self._active))

@@ -45,7 +45,7 @@ def report_of_statement(offset: ReaderOffset, batch: Batch) -> Batch | None:
         report
         for last in writers
         if last.until_ns not in before.compared_ns
-        for report in _reports(offset, last, states, batch.stored_ns)
+        for report in _reports(offset, tag, last, states, batch.stored_ns)
     )
     offset.set_producer(tag + _PRODUCER, after)
     report = empty_report(batch.route, _PRODUCER, _PRODUCER, batch.seq, batch.stored_ns)
@@ -54,9 +54,12 @@ def report_of_statement(offset: ReaderOffset, batch: Batch) -> Batch | None:
 
 
 def _reports(
-    offset: ReaderOffset, last: LastEvents, states: dict[bytes, ProducerState], stored_ns: int
+    offset: ReaderOffset, tag: bytes, last: LastEvents, states: dict[bytes, ProducerState], stored_ns: int
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the reports about one writer, each with its producer."""
+    """Yield the reports about one writer, each with its producer.
+
+    A producer that results will wait for is added to the offset, so that a retirement ends the wait.
+    """
     known = {name: own for name, own in states.items() if own.stored_ns and own.writer in (last.writer, b"")}
     signed_ns = max(((own.hlc >> 16) * 10**6 for own in known.values()), default=0)
     times_ns = (own.home_ns or own.stored_ns for own in known.values())
@@ -74,4 +77,8 @@ def _reports(
         gap = Gap("lost" if is_lost else "before_start", None, until_ns, id=until_ns)
         yield producer, Report().gap(gap).encode()
         if last.offline_max_ns is not None and not known:
+            if producer not in states:
+                offset.set_producer(
+                    tag + producer, ProducerState(producer if producer == last.writer else b"")
+                )
             yield producer, Report().waits(last.offline_max_ns).backlog(0).encode()
