@@ -404,6 +404,10 @@ class BrokerBatches:
         if route.addr.site is not None and not is_from_voter(opened.header):
             self._take_mirrored(frame, opened, order)
             return None
+        return await self._take_opened(frame, opened)
+
+    async def _take_opened(self, frame: StoredFrame, opened: Opened) -> Batch | None:
+        route = frame.route
         await self._query_if_missing(route, opened)
         description = await self._opener.schemas.describe(route, opened.header.schema_id)
         whole = self.deduplicator.whole(route, opened)
