@@ -85,7 +85,9 @@ class Attacker:
     @contextlib.contextmanager
     def installed(self) -> Generator[None]:
         """See what all parties send, and change what the attacker's own code sends."""
-        seal_box, seal_members, create_link = Sealer.seal_box, Sealer.seal_members, SiteLink.__init__
+        seal_box = Sealer.seal_box
+        seal_members = Sealer.seal_members
+        create_link = SiteLink.__init__
 
         def box(sealer: Sealer, kind: FrameKind, recipient: Any, body: bytes, **fields: Any) -> bytes:
             self._frames[kind][True, fields["subject"]] = body
