@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import socket
 from collections.abc import Generator
 from contextvars import ContextVar
@@ -181,6 +182,8 @@ def serve_asgi(
         access_log=False,
         server_header=False,
         date_header=False,
+        # The default is 5 s, as in the pools of httpx and Node.js, whose requests would race with the close.
+        timeout_keep_alive=math.ceil(guard.timeout_s),
         timeout_graceful_shutdown=grace_s + _CANCEL_S,
         **options,
     )

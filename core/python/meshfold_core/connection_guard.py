@@ -50,7 +50,7 @@ class ConnectionGuard:
 
     def __init__(self, timeout_s: float, problems: Problems | None = None) -> None:
         self.problems = Problems("HTTP server") if problems is None else problems
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         self._lock = threading.RLock()
         self._connections: dict[Endpoints, _Connection] = {}
         self._log_lines = Budget(LOG_LINES)
@@ -64,7 +64,7 @@ class ConnectionGuard:
             if len(unauthenticated) >= CONNECTIONS_MAX:
                 self._displace(unauthenticated)
             endpoints = (connection.getsockname()[:2], client[:2])
-            self._connections[endpoints] = _Connection(connection, time.monotonic() + self._timeout_s)
+            self._connections[endpoints] = _Connection(connection, time.monotonic() + self.timeout_s)
 
     def authenticate(self, endpoints: Endpoints) -> None:
         """Exempt a connection from the limits until `restart_timeout` is called."""
@@ -72,12 +72,12 @@ class ConnectionGuard:
 
     def restart_timeout(self, endpoints: Endpoints) -> None:
         """Treat a connection like a new, unauthenticated one."""
-        self._set_deadline(endpoints, time.monotonic() + self._timeout_s)
+        self._set_deadline(endpoints, time.monotonic() + self.timeout_s)
 
     def expire(self) -> float:
         """Disconnect the clients whose time is up. Return the seconds until it must be called again."""
         now_s = time.monotonic()
-        next_s = self._timeout_s
+        next_s = self.timeout_s
         with self._lock:
             for endpoints, deadline_s in self._deadlines().items():
                 if deadline_s <= now_s:
