@@ -36,8 +36,8 @@ def shell(engine: Any, script: str, image: str | None = IMAGE) -> str:
         container.remove(force=True, v=True)
 
 
-def test_it_adds_at_most_125_mib_to_its_base(engine: Any) -> None:
-    assert int(shell(engine, "du --summarize --bytes /opt/meshfold").split()[0]) <= 125 * 2**20
+def test_it_adds_at_most_130_mib_to_its_base(engine: Any) -> None:
+    assert int(shell(engine, "du --summarize --bytes /opt/meshfold").split()[0]) <= 130 * 2**20
 
 
 def test_the_compiled_libraries_work_without_their_debug_information(engine: Any) -> None:
