@@ -11,6 +11,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.core import KeyState
+from meshfold.core.sensors import ChangeFilter
 from meshfold_native import Report, producer_faults, push_progress, set_storage_time
 
 pytestmark = pytest.mark.slow_variants
@@ -268,6 +269,24 @@ def test_a_producer_with_too_many_keys_evicts_only_its_own(count: tuple[Any, ...
             reader.restart()
     assert reader.faults == {("bad", "keys")}
     assert reader.operator.describe().stages[-1].gauges["keys"] == 10
+
+
+KEYED: dict[str, Callable[[mf.Pipeline[Any, Any]], mf.Pipeline[Any, Any]]] = {
+    "take": lambda pipe: pipe.take(1, keys_max=10),
+    "filter": lambda pipe: pipe.filter(ChangeFilter(1), keys_max=10),
+    "hysteresis": lambda pipe: pipe.hysteresis(0, 0, keys_max=10).map(int),
+}
+
+
+@pytest.mark.parametrize("stage", KEYED)
+def test_invented_keys_do_not_make_a_stage_pass_a_value_of_another_producer_again(stage: str) -> None:
+    reader = Reader(lambda graph: KEYED[stage](graph.pipe(IN)))
+    for step in range(10):
+        reader.publish("honest", START, "honest")
+        for number in range(20):
+            reader.publish("bad", START, f"bad {step} {number}")
+    assert len(reader.results_of("honest")) == 1
+    assert reader.faults == {("bad", "keys")}
 
 
 BUFFERS: dict[str, Callable[[mf.Graph], mf.Pipeline[Any]]] = {

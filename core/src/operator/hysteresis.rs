@@ -19,6 +19,8 @@ struct Settings {
     high: f64,
     #[serde(default)]
     of: Option<Config>,
+    #[serde(default = "keys_default")]
+    keys_max: usize,
 }
 
 struct Hysteresis {
@@ -36,7 +38,12 @@ struct State {
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
-    let Settings { low, high, of } = config(with)?;
+    let Settings {
+        low,
+        high,
+        of,
+        keys_max,
+    } = config(with)?;
     if low.is_nan() || high.is_nan() || low > high {
         return Err(BuildError("low must not be above high".into()));
     }
@@ -45,7 +52,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         low,
         high,
         of,
-        on: Keyed::new(keys_default()),
+        on: Keyed::new(keys_max),
         gaps: StateGaps::default(),
     }))
 }
@@ -61,6 +68,7 @@ impl Operator for Hysteresis {
             Ok(None) => return out.fail("the value is not a number"),
             Err(fault) => return out.fail(fault),
         };
+        self.on.charge(&item.key, &item, out);
         let entry = self.on.touch(&item.key);
         self.gaps.check(&mut item);
         let is_decisive = (number > self.low) == (number >= self.high);

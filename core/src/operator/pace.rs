@@ -7,6 +7,7 @@ use serde_json::Value as Config;
 use super::event_pace::{self, Kind, OWED_MAX};
 use super::keyed::{Keyed, keys_default};
 use super::{BuildError, Item, Operator, Out, Table, config};
+use crate::gap::Cause;
 use crate::key::FullKey;
 use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason};
 
@@ -14,6 +15,13 @@ use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason};
 #[serde(deny_unknown_fields)]
 struct Every {
     ns: i64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Triggered {
+    #[serde(default = "keys_default")]
+    keys_max: usize,
 }
 
 fn every(with: &Config) -> Result<i64, BuildError> {
@@ -73,8 +81,10 @@ pub(super) fn coalesce(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 pub(super) fn sample(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
-    if with.as_object().is_none_or(serde_json::Map::is_empty) {
-        return Ok(hold(When::Pulse));
+    if with["ns"].is_null() {
+        let Triggered { keys_max } = config(with)?;
+        let (when, keys) = (When::Pulse, Keyed::new(keys_max));
+        return Ok(Box::new(Hold { when, keys }));
     }
     let ns = every(with)?;
     event_pace::build(Kind::Sample, ns, hold(When::Beat(ns)))
@@ -132,7 +142,15 @@ impl Operator for Hold {
         let held = match (self.when, known) {
             (When::Span(_) | When::Beat(_) | When::Pulse, Some(entry)) => &mut entry.state,
             (when, _) => {
-                let held = &mut self.keys.touch(&item.key).state;
+                self.keys.charge(&item.key, &item, out);
+                let evicted = self.keys.evict_for(&item.key);
+                if let Some(old) = evicted.and_then(|(_, gone)| gone.state.item) {
+                    out.drop_held(DropReason::OverflowOldest, &old);
+                    out.lose(Cause::StateLimit, &old);
+                }
+                let entry = self.keys.touch(&item.key);
+                entry.state.lost |= std::mem::take(&mut entry.mark);
+                let held = &mut entry.state;
                 held.due = match when {
                     When::Quiet(ns) | When::Silent(ns) | When::Span(ns) => now.saturating_add(ns),
                     When::Beat(ns) => (now.div_euclid(ns) + 1).saturating_mul(ns),

@@ -22,6 +22,8 @@ struct TakeSettings {
     /// How many values pass. None: no limit.
     #[serde(default)]
     count: Option<u64>,
+    #[serde(default = "keys_default")]
+    keys_max: usize,
 }
 
 struct Take {
@@ -49,9 +51,9 @@ struct Taken {
 }
 
 pub(super) fn take(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
-    let TakeSettings { count } = config(with)?;
+    let TakeSettings { count, keys_max } = config(with)?;
     let state = Taken::default();
-    let keys = Keyed::new(keys_default());
+    let keys = Keyed::new(keys_max);
     Ok(Box::new(Take {
         count,
         state,
@@ -76,7 +78,13 @@ impl Take {
         };
         let is_incomplete = item.taints & STATE_PARTIAL != 0;
         self.gaps.check(item);
-        let own = &mut self.keys.touch(&item.key).state;
+        self.keys.charge(&item.key, item, out);
+        if let Some((_, gone)) = self.keys.evict_for(&item.key) {
+            self.state.passed = self.state.passed.saturating_sub(gone.state.passed);
+        }
+        let entry = self.keys.touch(&item.key);
+        item.mark(std::mem::take(&mut entry.mark));
+        let own = &mut entry.state;
         own.is_partial |= item.taints & STATE_PARTIAL != 0;
         let admits = own.passed < count;
         if admits {

@@ -193,7 +193,11 @@ class Pipeline(Generic[T, End]):
         return self.stage(expiring(computed("map", f, "map", keys_max), expire))
 
     def filter(
-        self, f: Callable[[T], bool] | Expr, *, expire: EventDuration | None = None
+        self,
+        f: Callable[[T], bool] | Expr,
+        *,
+        keys_max: int | None = None,
+        expire: EventDuration | None = None,
     ) -> Pipeline[T, End]:
         """Keep the values for which `f(value)` is true, and discard the others.
 
@@ -204,15 +208,17 @@ class Pipeline(Generic[T, End]):
         >>> graph.latest(mirror).value
         21.0
 
-        :param expire: the state TTL of a `ChangeFilter` or a `ThresholdFilter` in event time; see `scan`
-        :raises WiringError: if `expire` is given with another filter
+        :param keys_max: the maximum number of keys of a `ChangeFilter` or a `ThresholdFilter`; see `map`
+        :param expire: the state TTL of such a filter in event time; see `scan`
+        :raises WiringError: if `keys_max` is below 1, or `keys_max` or `expire` is given with another filter
         """
-        if expire is not None:
+        if expire is not None or keys_max is not None:
             if not isinstance(f, Stateful):
+                item, could = ("keys_max", "be evicted") if expire is None else ("expire", "expire")
                 raise WiringError(
-                    "this filter has no state that could expire", fix="remove expire=", item="expire"
+                    f"this filter has no state that could {could}", fix=f"remove {item}=", item=item
                 )
-            return self.process(filter_as_process(f), vars(f.fresh()), expire=expire)
+            return self.process(filter_as_process(f), vars(f.fresh()), expire=expire, keys_max=keys_max)
         if isinstance(f, Stateful):
             passed = computed("filter", EachKey(f), "filter")
             return self.stage(Stage("with_key"), passed, computed("map", field(1), "map"))
@@ -277,7 +283,13 @@ class Pipeline(Generic[T, End]):
         return self.stage(Stage("coalesce", {"ns": positive_ns(window, "window")}))
 
     def hysteresis(
-        self, low: float, high: float, *, of: Expr | None = None, expire: EventDuration | None = None
+        self,
+        low: float,
+        high: float,
+        *,
+        of: Expr | None = None,
+        keys_max: int | None = None,
+        expire: EventDuration | None = None,
     ) -> Pipeline[bool, End]:
         """Turn numbers into a bool that becomes true at `high` and false at `low`.
 
@@ -289,9 +301,11 @@ class Pipeline(Generic[T, End]):
         [True, False]
 
         :param of: an expression for the number to compare. The default is the value itself
+        :param keys_max: the maximum number of keys with a state; see `map`
         :param expire: the state TTL in event time; see `scan`
+        :raises WiringError: if `keys_max` is below 1
         """
-        config = {"low": low, "high": high, "of": None if of is None else of.form}
+        config = {"low": low, "high": high, "of": None if of is None else of.form, **key_limit(keys_max)}
         return self.stage(expiring(Stage("hysteresis", config), expire))
 
     def peek(self, f: Callable[[T], Any]) -> Pipeline[T, End]:
@@ -342,7 +356,9 @@ class Pipeline(Generic[T, End]):
         """
         return self.stage(Stage("start_with", {"values": [literal(value) for value in values]}))
 
-    def take(self, count: int, *, expire: EventDuration | None = None) -> Pipeline[T, End]:
+    def take(
+        self, count: int, *, keys_max: int | None = None, expire: EventDuration | None = None
+    ) -> Pipeline[T, End]:
         """Pass the first `count` values of each key, and discard the rest.
 
         >>> with graph.pipe(ticks).take(2).stream() as values:
@@ -350,12 +366,13 @@ class Pipeline(Generic[T, End]):
         ...     list(values.blocking(timeout=0))
         [1, 2]
 
+        :param keys_max: the maximum number of keys that are counted; see `map`
         :param expire: the state TTL in event time; see `scan`
-        :raises WiringError: if `count` is below 0
+        :raises WiringError: if `count` is below 0, or `keys_max` is below 1
         """
         if count < 0:
             raise WiringError(f"take() cannot pass {count} values", fix="use at least 0", item="take")
-        return self.stage(expiring(Stage("take", {"count": count}), expire))
+        return self.stage(expiring(Stage("take", {"count": count, **key_limit(keys_max)}), expire))
 
     def take_until(self, end: Route[Any], *, expire: EventDuration | None = None) -> Pipeline[T, End]:
         """Pass the values of each key until `end` has an event with that key, or without a key.
@@ -462,6 +479,7 @@ class Pipeline(Generic[T, End]):
         seconds: Duration | None = None,
         *,
         trigger: Route[Any] | None = None,
+        keys_max: int | None = None,
         expire: EventDuration | None = None,
     ) -> Pipeline[T, End]:
         """Emit the newest value of each key periodically, or whenever `trigger` has an event.
@@ -474,10 +492,12 @@ class Pipeline(Generic[T, End]):
         >>> graph.latest(mirror).value
         21.0
 
+        :param keys_max: with `trigger`: the maximum number of keys whose value waits; see `map`. The value of
+            an evicted key is dropped, and counted as `overflow_oldest`
         :param expire: with `trigger`: drop a value that has waited for this much event time, and count it as
             `expired`
-        :raises WiringError: with both or neither of `seconds` and `trigger`, if `seconds` is not above 0, or
-            if it is given with `expire`
+        :raises WiringError: with both or neither of `seconds` and `trigger`, if `seconds` is not above 0 or
+            is given with `keys_max` or `expire`, or if `keys_max` is below 1
         """
         if (seconds is None) == (trigger is None):
             raise WiringError(
@@ -486,9 +506,10 @@ class Pipeline(Generic[T, End]):
                 item="sample",
             )
         if trigger is not None:
-            return self.stage(expiring(Stage("sample", ports=(Port(1, trigger),)), expire))
-        if expire is not None:
-            raise WiringError("a periodic sample keeps no key", fix="remove expire=", item="expire")
+            return self.stage(expiring(Stage("sample", key_limit(keys_max), (Port(1, trigger),)), expire))
+        if expire is not None or keys_max is not None:
+            item = "keys_max" if expire is None else "expire"
+            raise WiringError("a periodic sample keeps no key", fix=f"remove {item}=", item=item)
         return self.stage(Stage("sample", {"ns": positive_ns(seconds or 0, "sample")}))
 
     # Order, duplicates and repair
@@ -720,13 +741,14 @@ class Pipeline(Generic[T, End]):
         >>> graph.latest(mirror).value
         23.0
 
-        :param keys_max: the maximum number of keys with a state; see `map`. A result that waits for the
-            trigger does not count
+        :param keys_max: the maximum number of keys with a state; see `map`. It also limits the results
+            that wait for the trigger; see `sample`
         :param expire: the state TTL in event time; see `scan`
         :raises WiringError: in the same cases as `scan`
         """
         scan: Callable[..., Pipeline[Any]] = self.scan
-        return scan(f, initial, keys_max=keys_max, expire=expire).sample(trigger=trigger, expire=expire)
+        results = scan(f, initial, keys_max=keys_max, expire=expire)
+        return results.sample(trigger=trigger, keys_max=keys_max, expire=expire)
 
     # Windows
 
