@@ -57,7 +57,13 @@ async def test_an_offline_truck_is_named_until_it_returns_or_is_retired(
     await drive(mesh, 10, first)
     (origin,) = await waiting_for(mesh)
     assert 0 <= cut_ms - origin.pop("since_ms") < 60_000
-    assert origin == {"producer": "truck-2", "route": "truck-2/engine/fuel", "key": None, "age_ms": None}
+    assert origin == {
+        "producer": "truck-2",
+        "route": "truck-2/engine/fuel",
+        "key": None,
+        "age_ms": None,
+        "reported_cause": None,
+    }
     phrase = "waiting for truck-2 on truck-2/engine/fuel since 2030-01-01 00:00 UTC"
     assert f"total is {phrase}" in (await mesh.command("consumer show total")).out
     (warning,) = await warnings(mesh)
@@ -89,7 +95,9 @@ async def test_a_truck_behind_another_pipeline_is_named_by_a_node_that_has_never
     await drive(mesh, 10, first)
     total_of(await mesh.start("office"), LITRES)
     await drive(mesh, 8, first)
-    assert [(row["producer"], row["route"]) for row in await waiting_for(mesh)] == [("truck-2", LITRES.text)]
+    (row,) = await waiting_for(mesh)
+    assert (row["route"], row["reported_cause"]) == (LITRES.text, "truck-2")
+    assert row["producer"].startswith("the consumer ")
 
 
 @pytest.mark.slow

@@ -78,7 +78,8 @@ class Gap:
     #: the device and the key that it is limited to, if that is known
     device: str | None = None
     key: str | None = None
-    #: for a gap in the input of a pipeline or a source: the name of the node that has it, or else its id
+    #: for a gap in the input of a pipeline or a source: the name of the node that has it, or else its id.
+    #: A writer of `route` has reported that, and nothing verifies it
     producer: str | None = None
 
     def __str__(self) -> str:
@@ -88,5 +89,6 @@ class Gap:
             parts = {"device": self.device, "key": self.key, "producer": self.producer}
             whose = ", ".join(f"{name} {part!r}" for name, part in parts.items() if part is not None)
             text = f"events of {self.route}{since}{until} may be missing or incomplete"
-            return f"{text}: {_BECAUSE[self.reason]}" + (f" ({whose})" if whose else "")
+            text += f": {_BECAUSE[self.reason]}" + (f" ({whose})" if whose else "")
+            return text if self.producer is None else f"{text}, as a writer of the route reports"
         return f"{self.events or 'some'} events of {self.route}{since}{until} {_WHY[self.reason]}"

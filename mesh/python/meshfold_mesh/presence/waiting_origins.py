@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Container, Iterable
-from operator import itemgetter
-from typing import Final
+from operator import attrgetter
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from meshfold_core.concurrency.tasks import all_of
@@ -36,8 +36,16 @@ LOOKUP_S: Final = 0.5
 NAMES_MAX: Final = 4096
 KEY_CHARS_MAX: Final = 128
 
-#: The route, the producer at the start of the chain, the key, and the last advance and the age in ns.
-_Origin = tuple[str, bytes, str | None, int, int | None]
+
+class _Origin(NamedTuple):
+    route: str
+    producer: bytes
+    #: the producer at the start of the chain, as `producer` reports it
+    root: bytes
+    key: str | None
+    #: its last advance
+    since_ns: int
+    age_ns: int | None
 
 
 class WaitingOrigins:
@@ -52,29 +60,30 @@ class WaitingOrigins:
         self._names: dict[bytes, str] = {}
 
     async def of(self, graphs: Iterable[Graph], except_of: Container[str] = ()) -> list[WaitingOrigin]:
-        """Return the origins that any of the graphs waits for, one for each producer and route.
+        """Return the origins that any of the graphs waits for, one for each route, producer and cause.
 
         The longest wait is first. If there are many, the nodes that are online precede the others.
 
         :param except_of: the names of producers to omit
         """
-        earliest: dict[tuple[str, bytes], _Origin] = {}
-        for origin in sorted((origin for graph in graphs for origin in self._list(graph)), key=itemgetter(3)):
-            earliest.setdefault(origin[:2], origin)
+        earliest: dict[tuple[str, bytes, bytes], _Origin] = {}
+        listed = (origin for graph in graphs for origin in self._list(graph))
+        for origin in sorted(listed, key=attrgetter("since_ns")):
+            earliest.setdefault((origin.route, origin.producer, origin.root), origin)
         slowest = [
-            origin for origin in earliest.values() if (self._name_of(origin[1]) or "") not in except_of
+            origin for origin in earliest.values() if (self._name_of(origin.root) or "") not in except_of
         ]
         # Offline nodes wait longest, and would hide one that is online and stuck.
         if len(slowest) > ORIGINS_NAMED_MAX:
             online = {member.tag for member in (await self._members()).living}
-            slowest.sort(key=lambda origin: origin[1] not in online)
+            slowest.sort(key=lambda origin: origin.root not in online)
         for start in range(0, len(slowest), ORIGINS_SHOWN_MAX):
             if named := await self._named(slowest[start : start + ORIGINS_SHOWN_MAX], except_of):
                 return named
         return []
 
     async def _named(self, slowest: list[_Origin], except_of: Container[str]) -> list[WaitingOrigin]:
-        producers = dict.fromkeys(producer for _, producer, *_ in slowest)
+        producers = dict.fromkeys(tag for origin in slowest for tag in (origin.producer, origin.root))
         if unknown := [producer for producer in producers if self._name_of(producer) is None]:
             await all_of(map(self._look_up, unknown))
         return [
@@ -84,9 +93,10 @@ class WaitingOrigins:
                 key and key[:KEY_CHARS_MAX],
                 max(0, min(since_ns // 10**6, SINCE_MS_MAX)),
                 None if age_ns is None else max(0, min(age_ns // 10**6, SINCE_MS_MAX)),
+                None if root == producer else self._name_of(root) or root.hex(),
             )
-            for route, producer, key, since_ns, age_ns in slowest
-            if (self._name_of(producer) or "") not in except_of
+            for route, producer, root, key, since_ns, age_ns in slowest
+            if (self._name_of(root) or "") not in except_of
         ]
 
     async def problems(self, graphs: Iterable[Graph]) -> list[Problem]:
@@ -149,4 +159,4 @@ def _origins_of(graph: Graph, now_ns: int) -> list[_Origin]:
     # After a restart, a graph knows a route of a fleet only once that has had an event.
     fleets = [route.text for route in routes if route.placeholders]
     other = fleets[0] if len(fleets) == 1 else "one of its inputs"
-    return [(texts.get(tag, other), first, key, since, age) for tag, _, first, key, since, age in origins]
+    return [_Origin(texts.get(row[0], other), *row[1:]) for row in origins]

@@ -26,7 +26,7 @@ SINCE_MS_MAX: Final = 221_845_392_000_000
 class WaitingOrigin(Record, frozen=True):
     """An origin whose watermark has kept results from becoming final for longer than `idle`."""
 
-    #: the node at the start of the chain. If that is no member, the consumer or else the producer id in hex
+    #: the node that has written the input. If that is no member, the consumer or else the producer id in hex
     producer: Name
     #: the input on which its events arrive
     route: Name
@@ -36,13 +36,18 @@ class WaitingOrigin(Record, frozen=True):
     since_ms: Annotated[int, msgspec.Meta(ge=0, le=SINCE_MS_MAX)]
     #: if its producer is running, and a `max_age` would end the wait: the age of its recent events
     age_ms: Annotated[int, msgspec.Meta(ge=0, le=SINCE_MS_MAX)] | None = None
+    #: the producer at the start of the chain, if `producer` reports another one. Nothing verifies that
+    reported_cause: Name | None = None
 
     @property
     def text(self) -> str:
         """A phrase such as `truck-2 on truck-2/engine/fuel since 2030-01-01 00:03 UTC`."""
         key = "" if self.key is None else f"the key {self.key!r} of "
         since = datetime.fromtimestamp(self.since_ms // 1000, UTC)
-        return f"{key}{self.producer} on {self.route} since {since:%Y-%m-%d %H:%M} UTC"
+        cause = (
+            "" if self.reported_cause is None else f" (which reports that it waits for {self.reported_cause})"
+        )
+        return f"{key}{self.producer} on {self.route} since {since:%Y-%m-%d %H:%M} UTC{cause}"
 
 
 def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOrigin]) -> Problem:
@@ -65,6 +70,8 @@ def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOr
         else "`meshfold node retire NAME`"
         for site in sites
     )
+    if any(origin.reported_cause is not None for origin in origins[:ORIGINS_NAMED_MAX]):
+        fix += ". A producer's report is not verified, so check a node that it names before you retire that"
     if idle := [origin for origin in origins if origin.age_ms is not None]:
         age_ms = max(origin.age_ms or 0 for origin in idle if origin.route == idle[0].route)
         limit_s = 2 * age_ms // 1000 + AGE_MARGIN_S
