@@ -375,6 +375,8 @@ def end_input(graph: GraphBase, wait: Callable[[], object]) -> None: ...
 def wants_progress(graph: GraphBase, r: Route[Any]) -> bool: ...
 
 STORE_PRODUCER: bytes
+ANY_PRODUCER: bytes
+ROUTE_WRITERS: int
 
 @final
 class Gap:

@@ -104,7 +104,7 @@ pub struct Gap {
     pub until: i64,
     /// Whether the events have arrived or are waited for again, so that the gap no longer applies.
     pub is_filled: bool,
-    /// The producer at the start of the chain of stages, for messages.
+    /// The producer at the start of the chain of stages, for messages. In a report, it is only a claim of the writer.
     pub root: Tag,
 }
 
@@ -141,6 +141,11 @@ impl Gap {
     /// Whether it has a time from `first` to `last`.
     pub fn overlaps(&self, first: i64, last: i64) -> bool {
         self.since <= last && first <= self.until
+    }
+
+    /// Move its times back to `last` if they are later.
+    pub(crate) fn end_at(&mut self, last: i64) {
+        (self.since, self.until) = (self.since.min(last), self.until.min(last));
     }
 
     /// Forget its times, because a stage gives the items other ones. That of a rebuild keeps them: no event would end it.

@@ -505,6 +505,14 @@ impl Stage {
                 gaps.add(progress.origin.writer(), gap);
             }
         }
+        if let Some(last) = progress.news.gaps_end() {
+            self.gaps.end_at(progress.origin.writer(), last);
+            if let Run::Native(operator) = &mut self.run
+                && let Some(gaps) = operator.state_gaps(port)
+            {
+                gaps.end_at(progress.origin.writer(), last);
+            }
+        }
         let is_promise = progress.news.is_promise();
         let holds = |test: fn(&dyn Operator) -> bool| matches!(&self.run, Run::Native(it) if test(it.as_ref()));
         let is_queued = self.has_side_results() || holds(|it| it.boundary());

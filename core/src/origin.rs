@@ -3,6 +3,7 @@
 //! It belongs to a **writer**: one source of a producer on a route. A batch contains only the source and the name of an
 //! origin, and its reader adds the route and the authenticated producer, so no producer can advance another's origin.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,8 @@ pub const FLAGS: u16 = 2047;
 
 /// Stands for all sources of a producer.
 pub const ANY_SOURCE: u64 = u64::MAX;
+/// Stands for all producers of a route. Its source is `ANY_SOURCE`.
+pub const ANY_PRODUCER: Tag = [u8::MAX; 8];
 /// The producer under which a reader states what is still ahead of it in the store.
 pub const STORE: Tag = *b"\xffunread\xff";
 
@@ -92,6 +95,29 @@ impl WriterId {
     #[must_use]
     pub fn with_source(self, source: u64) -> Self {
         Self { source, ..self }
+    }
+
+    /// Return itself, and the writers that stand for all of its producer and of its route.
+    pub fn covering(self) -> [Self; 3] {
+        let of_producer = self.with_source(ANY_SOURCE);
+        let of_route = Self {
+            producer: ANY_PRODUCER,
+            ..of_producer
+        };
+        [self, of_producer, of_route]
+    }
+
+    /// Return the writers that it stands for. They include itself.
+    pub fn range(self) -> RangeInclusive<Self> {
+        let first = match (self.producer, self.source) {
+            (ANY_PRODUCER, ANY_SOURCE) => Self {
+                route: self.route,
+                ..Self::default()
+            },
+            (_, ANY_SOURCE) => self.with_source(0),
+            _ => self,
+        };
+        first..=self
     }
 
     /// Whether it is in this graph.
@@ -355,10 +381,9 @@ impl Origin {
         }
     }
 
-    /// Iterate over `WriterId::hash` of each writer whose gaps apply to the item.
-    pub fn writers(&self) -> impl Iterator<Item = u64> + '_ {
-        let writers = self.ids().map(|id| id.writer());
-        writers.flat_map(|own| [own.hash(), own.with_source(ANY_SOURCE).hash()])
+    /// Iterate over the writers of the item.
+    pub fn writers(&self) -> impl Iterator<Item = WriterId> + '_ {
+        self.ids().map(|id| id.writer())
     }
 
     /// Set `ORDERED`, unless the item's time says as much by advancing the only origin of its key.

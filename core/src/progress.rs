@@ -57,7 +57,7 @@ pub enum News {
         time: i64,
         /// Whether it is the output of a stage on event time.
         is_derived: bool,
-        /// The producer at the start of its chain of stages, for messages.
+        /// The producer at the start of its chain of stages, for messages. In a report, it is only a claim of the writer.
         root: Tag,
     },
     /// It writes this key, whose results up to this time were final without it.
@@ -96,13 +96,18 @@ pub enum News {
         /// Whether they have several writers, any of which may write a key.
         is_shared: bool,
     },
-    /// The producer was retired at this time.
+    /// The producer was retired at this time. With `ANY_PRODUCER`, all producers of the route were.
     Retired(i64),
     /// A successor of the retired producer publishes its events from this time on.
     Replayed(i64),
     /// The next events and reports of the producer were written before this time, whatever its clock has shown. Later
     /// times advance no watermark. None: those that follow have no such limit.
     WrittenBefore(Option<i64>),
+    /// The gaps of the writer end at this time, because an earlier stage has seen a retirement. Those that remain follow.
+    /// Replacing each by its id would miss the gaps that a stage has merged.
+    GapsEnd(i64),
+    /// Lowers `Waits` to this, because the writer that has asked for more was retired, ns.
+    WaitsLess(i64),
 }
 
 /// How old an event may be when it is published.
@@ -141,6 +146,14 @@ impl News {
         )
     }
 
+    /// Return the time at which it ends the gaps of its writer.
+    pub(crate) fn gaps_end(&self) -> Option<i64> {
+        match self {
+            Self::Retired(time) | Self::GapsEnd(time) => Some(*time),
+            _ => None,
+        }
+    }
+
     /// Confine its keys to a device.
     pub fn set_device(&mut self, device: &str) {
         let confined = |key| crate::engine::with_device(key, device);
@@ -166,11 +179,12 @@ impl News {
                 scope: Scope::Key(Some(text)) | Scope::Device(text),
                 ..
             }) => fits(text),
-            Self::Gap(_) | Self::Stopped | Self::Missing(_) => true,
+            Self::Gap(_) | Self::GapsEnd(_) | Self::Stopped | Self::Missing(_) => true,
             Self::Retired(_) | Self::Replayed(_) => source == ANY_SOURCE,
             Self::Complete
             | Self::Expects(_)
             | Self::Waits(_)
+            | Self::WaitsLess(_)
             | Self::Stored(_)
             | Self::WrittenBefore(_) => source == 0,
             Self::Unread { .. } => producer == STORE,
@@ -189,6 +203,8 @@ impl News {
                 | Self::Missing(_)
                 | Self::Retired(_)
                 | Self::Replayed(_)
+                | Self::GapsEnd(_)
+                | Self::WaitsLess(_)
         )
     }
 }

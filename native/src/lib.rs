@@ -114,6 +114,10 @@ mod meshfold_native {
     #[pymodule_export]
     const STORE_PRODUCER: [u8; 8] = meshfold_core::origin::STORE;
     #[pymodule_export]
+    const ANY_PRODUCER: [u8; 8] = meshfold_core::origin::ANY_PRODUCER;
+    #[pymodule_export]
+    const ROUTE_WRITERS: usize = meshfold_core::operator::ROUTE_WRITERS;
+    #[pymodule_export]
     use crate::failures::{failure_rows, note_failure};
     #[pymodule_export]
     use crate::fork::{end_in_child, forked};

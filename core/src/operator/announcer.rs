@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 
 use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, WAIT_MAX, Watermarks};
-use super::{BuildError, Item, Operator, Out, Table, load, save};
+use super::{BuildError, Item, Operator, Out, ROUTE_WRITERS, Table, load, save};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
 use crate::gap::{Cause, Gap};
-use crate::origin::{OriginId, WriterId};
-use crate::progress::{News, Progress, REPORT_ENTRIES_MAX, Report};
+use crate::origin::{ANY_SOURCE, OriginId, WriterId};
+use crate::progress::{News, Progress, REPORT_ENTRIES_MAX, Report, SKEW_MAX};
 
 /// The precision of the times in reports, ns.
 const BEAT: Beat = Beat::exactly(SECOND / 10, 0);
@@ -45,12 +45,16 @@ pub struct Announcer {
     /// The same for each writer, by its kind, and the gaps that have changed, by writer and id.
     statements: BTreeMap<(u8, WriterId), News>,
     gaps: BTreeMap<(WriterId, u64), Gap>,
+    /// The writers whose gaps a retirement has shortened since the last report, with their `News::GapsEnd`.
+    gaps_ends: BTreeMap<WriterId, i64>,
     has_ended: bool,
     has_events: bool,
     /// Whether this run has reported all origins.
     has_reported: bool,
     /// The last `News::Waits` of this run.
     reported_wait: i64,
+    /// Whether the next report needs `News::WaitsLess`.
+    waits_less: bool,
     /// The time from which results are published from a state that this graph rebuilds. The earlier ones are kept, so the
     /// gaps of the rebuild do not apply to them. None if those gaps apply to no result.
     pub rebuilt_since: Option<i64>,
@@ -66,10 +70,12 @@ pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
         pending: BTreeMap::new(),
         statements: BTreeMap::new(),
         gaps: BTreeMap::new(),
+        gaps_ends: BTreeMap::new(),
         has_ended: false,
         has_events: false,
         has_reported: false,
         reported_wait: WAIT_MAX,
+        waits_less: false,
         rebuilt_since: None,
     }))
 }
@@ -86,6 +92,8 @@ impl Announcer {
             match news {
                 News::Writes(..) => self.urgent.push((origin, news)),
                 News::Gap(gap) => drop(self.gaps.insert((origin.writer(), gap.id), gap)),
+                News::GapsEnd(time) => drop(self.gaps_ends.insert(origin.writer(), time)),
+                News::WaitsLess(_) => self.waits_less = true,
                 News::Stored(_) | News::Waits(_) | News::WrittenBefore(_) => {}
                 News::Missing(true) => {
                     self.statements.remove(&(RESUMED, origin.writer()));
@@ -124,7 +132,8 @@ impl Announcer {
         if is_first
             || self.has_ended
             || has_longer_wait
-            || !(self.urgent.is_empty() && self.gaps.is_empty())
+            || self.waits_less
+            || !(self.urgent.is_empty() && self.gaps.is_empty() && self.gaps_ends.is_empty())
         {
             Some(0)
         } else if self.pending.len() + self.statements.len() > usize::from(has_merged) {
@@ -138,20 +147,40 @@ impl Announcer {
 
     /// Return the gaps for the next report, and those that are filled.
     ///
-    /// Each report has the open ones, so that they do not expire. Many new ones are reported as they were merged.
+    /// Each report has the open ones, so that they do not expire. Many new ones of a writer are reported as they were merged.
     fn take_gaps(&mut self) -> (Entries, Entries) {
         let mut changed = std::mem::take(&mut self.gaps);
         let takes_all = !self.has_reported || changed.len() > GAPS_MAX;
-        changed.retain(|_, gap| gap.is_filled || !takes_all);
+        // A reader cannot tell which keys a gap of merged writers applies to.
+        changed.retain(|(writer, _), gap| {
+            gap.is_filled || !takes_all || self.watermarks.has_merged_gaps(*writer)
+        });
         let known = self
             .watermarks
-            .gaps()
+            .gaps(..)
             .filter(|(_, gap)| takes_all || gap.is_open());
         changed.extend(known.map(|(writer, gap)| ((writer, gap.id), gap.clone())));
         let all = changed
             .into_iter()
             .map(|((writer, _), gap)| (writer.origin(0), News::Gap(gap)));
         all.partition(|(_, news)| matches!(news, News::Gap(gap) if !gap.is_filled))
+    }
+
+    /// Return the entries that end the gaps of retired writers.
+    ///
+    /// A reader may have merged the gaps of many writers with those of all others. Then all end, and are stated again.
+    fn take_gaps_ends(&mut self) -> Vec<(u64, u64, News)> {
+        let ends = std::mem::take(&mut self.gaps_ends);
+        let entry = |writer: WriterId, news| (writer.origin(0).in_output().source, 0, news);
+        if ends.len() <= ROUTE_WRITERS && ends.keys().all(|writer| writer.source != ANY_SOURCE) {
+            let ends = ends.into_iter();
+            return (ends.map(|(writer, time)| entry(writer, News::GapsEnd(time)))).collect();
+        }
+        let last = ends.into_values().fold(i64::MIN, i64::max);
+        let remaining = self.watermarks.gaps(..).filter(|(_, gap)| gap.until > last);
+        let remaining = remaining.map(|(writer, gap)| entry(writer, News::Gap(gap.clone())));
+        let end = (ANY_SOURCE, 0, News::GapsEnd(last));
+        std::iter::once(end).chain(remaining).collect()
     }
 
     /// Return the reports that come before the events since the last call, and those that come after them.
@@ -168,7 +197,8 @@ impl Announcer {
 
         let named =
             |(origin, news): (OriginId, News)| (origin.in_output().source, origin.name, news);
-        let before: Vec<_> = self.urgent.drain(..).chain(gaps).map(named).collect();
+        let mut before: Vec<_> = self.urgent.drain(..).chain(gaps).map(named).collect();
+        before.extend(self.take_gaps_ends());
         let mut after: Vec<_> = siblings
             .iter()
             .map(|tag| (0, 0, News::Expects(*tag)))
@@ -186,6 +216,9 @@ impl Announcer {
         self.reported_wait = self.watermarks.state.wait_max;
         if self.reported_wait > WAIT_MAX {
             after.insert(0, (0, 0, News::Waits(self.reported_wait)));
+        }
+        if std::mem::take(&mut self.waits_less) {
+            after.insert(0, (0, 0, News::WaitsLess(self.reported_wait)));
         }
         after.push((0, 0, News::Complete));
         let encode = |entries: &[(u64, u64, News)]| {
@@ -222,7 +255,24 @@ impl Operator for Announcer {
                 _ => return,
             }
         }
+        if let Some(time) = progress.news.gaps_end() {
+            let last = time.max(out.storage_time().saturating_add(SKEW_MAX));
+            let gaps = self.watermarks.gaps(progress.origin.writer().range());
+            let later = gaps.filter(|(_, gap)| gap.until > last);
+            self.step.extend(later.map(|(writer, _)| Progress {
+                origin: writer.origin(0),
+                epoch: 0,
+                news: News::GapsEnd(last),
+            }));
+        }
+        let wait = self.watermarks.state.wait_max;
         self.watermarks.take_progress(port, progress, out);
+        // Readers see one producer, so what applies to a retired one does not apply to them.
+        out.progress.retain(|(_, told)| match told.news {
+            News::GapsEnd(_) => false,
+            News::WaitsLess(_) => self.watermarks.state.wait_max < wait,
+            _ => true,
+        });
         self.collect(out);
     }
 

@@ -1,16 +1,17 @@
 //! The gaps that a stage knows, by writer.
 //!
 //! Invariants
-//! - A writer has at most `WRITER_GAPS_MAX`, and there are at most `WRITERS_MAX` writers. Beyond that, gaps are merged, which
-//!   never makes them smaller.
+//! - A writer has at most `WRITER_GAPS_MAX`. There are at most `WRITERS_MAX` writers, or `ROUTE_WRITERS` for each route.
+//!   Beyond that, gaps are merged, which never makes them smaller.
+//! - Gaps of different routes are never merged, so the gaps of one device do not come to apply to another.
 //! - A result is compared only with the gaps of the writers that have one for its key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter::once;
 
 use super::keyed::Key;
 use super::sorted::Sorted;
 use super::{BuildError, Extent, Table, load, save};
+use crate::event::Tag;
 use crate::format_level::FormatLevel;
 use crate::gap::{Gap, Scope, hash};
 use crate::key;
@@ -18,6 +19,8 @@ use crate::origin::{ANY_SOURCE, WriterId};
 
 const WRITER_GAPS_MAX: usize = 64;
 const WRITERS_MAX: usize = 8192;
+/// So many writers of a route are never merged.
+pub const ROUTE_WRITERS: usize = 8;
 /// The buckets of the gaps that apply to all keys, and to those that any origin may write.
 const ALL: u64 = 0;
 const SHARED: u64 = 1;
@@ -26,8 +29,8 @@ const SHARED: u64 = 1;
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
     pub(super) key: &'a Key,
-    /// `WriterId::hash` of each writer of the key.
-    pub(super) writers: &'a [u64],
+    /// The writers of the key.
+    pub(super) writers: &'a [WriterId],
     /// Whether any origin may write it.
     pub(super) is_shared: bool,
 }
@@ -38,6 +41,8 @@ pub(super) struct Gaps {
     rows: Sorted<WriterId, Vec<(u64, Gap)>>,
     /// The writers that have a gap in each bucket.
     index: BTreeSet<(u64, WriterId)>,
+    /// The number of rows of each route.
+    routes: BTreeMap<Tag, usize>,
     newest: u64,
     newest_at_savepoint: Option<u64>,
 }
@@ -50,14 +55,13 @@ fn of_device(device: &str) -> u64 {
     hash(3, device)
 }
 
-fn buckets(writer: WriterId, gap: &Gap) -> impl Iterator<Item = u64> + use<> {
-    let own = match &gap.scope {
-        Scope::Writer => writer.hash(),
+fn bucket_of(gap: &Gap) -> u64 {
+    match &gap.scope {
+        Scope::Writer => SHARED,
         Scope::Key(key) => of_key(key),
         Scope::Device(device) => of_device(device),
         Scope::All => ALL,
-    };
-    once(own).chain((gap.scope == Scope::Writer).then_some(SHARED))
+    }
 }
 
 /// Merge the older half of the gaps, by scope if that makes enough room. Open gaps come last, so they can still be filled.
@@ -108,62 +112,95 @@ impl Gaps {
         if let Some(gaps) = (self.rows.get_mut(&writer)).filter(|it| !gap.is_filled && has_room(it))
         {
             gaps.push(row);
-            (self.index).extend(buckets(writer, gap).map(|bucket| (bucket, writer)));
+            self.index.insert((bucket_of(gap), writer));
             return true;
         }
+        let count = self.rows.len();
         let mut gaps = self.take(writer);
         gaps.retain(|(_, known)| known.id != gap.id);
         gaps.extend((!gap.is_filled).then_some(row));
         self.put(writer, gaps);
-        if self.rows.len() > WRITERS_MAX {
+        if self.rows.len() > WRITERS_MAX.max(count) {
             self.merge_writers();
         }
         true
     }
 
     fn take(&mut self, writer: WriterId) -> Vec<(u64, Gap)> {
-        let gaps = self.rows.remove(&writer).unwrap_or_default();
-        for bucket in gaps.iter().flat_map(|(_, gap)| buckets(writer, gap)) {
-            self.index.remove(&(bucket, writer));
+        let Some(gaps) = self.rows.remove(&writer) else {
+            return Vec::new();
+        };
+        for (_, gap) in &gaps {
+            self.index.remove(&(bucket_of(gap), writer));
+        }
+        if let Some(count @ 2..) = self.routes.remove(&writer.route) {
+            self.routes.insert(writer.route, count - 1);
         }
         gaps
     }
 
+    /// Add the row of a writer that has none.
     fn put(&mut self, writer: WriterId, mut gaps: Vec<(u64, Gap)>) {
         while gaps.len() > WRITER_GAPS_MAX {
             compact(&mut gaps);
         }
-        let all = gaps.iter().flat_map(|(_, gap)| buckets(writer, gap));
-        self.index.extend(all.map(|bucket| (bucket, writer)));
+        (self.index).extend(gaps.iter().map(|(_, gap)| (bucket_of(gap), writer)));
         if !gaps.is_empty() {
+            *self.routes.entry(writer.route).or_default() += 1;
             self.rows.insert(writer, gaps);
         }
     }
 
-    /// Merge the writers of the producer that has the most, or half of all writers if none stands out.
+    /// Merge the writers of the route that has the most: by producer, or all if that frees too little.
     #[cold]
     fn merge_writers(&mut self) {
-        let mut by_producer = BTreeMap::<_, Vec<_>>::new();
-        for (writer, _) in self.rows.range(..) {
-            (by_producer
-                .entry(writer.with_source(ANY_SOURCE))
-                .or_default())
-            .push(writer);
+        let most = self.routes.iter().max_by_key(|(_, count)| **count);
+        let Some((&route, _)) = most.filter(|(_, count)| **count > ROUTE_WRITERS) else {
+            return;
+        };
+        let [.., of_route] = WriterId {
+            route,
+            ..WriterId::default()
         }
-        let most = by_producer.into_iter().max_by_key(|(_, all)| all.len());
-        let most = most.filter(|(_, all)| all.len() > WRITERS_MAX / 64);
-        let (owner, writers) = most.unwrap_or_else(|| {
-            let half = self.rows.range(..).step_by(2).map(|(writer, _)| writer);
-            (WriterId::default(), half.collect())
-        });
-        let writers = writers.into_iter().chain([owner]);
-        let mut gaps: Vec<_> = writers.flat_map(|writer| self.take(writer)).collect();
-        if owner == WriterId::default() {
-            for (_, gap) in &mut gaps {
-                gap.scope = Scope::All;
+        .covering();
+        let writers = self.rows.range(of_route.range()).map(|(writer, _)| writer);
+        let writers: Vec<_> = writers.collect();
+        let producers: Vec<_> = writers.chunk_by(|a, b| a.producer == b.producer).collect();
+        if producers.len() > ROUTE_WRITERS.max(writers.len() / 2) {
+            return self.merge(&writers, of_route);
+        }
+        for sources in producers.into_iter().filter(|sources| sources.len() > 1) {
+            self.merge(sources, sources[0].with_source(ANY_SOURCE));
+        }
+    }
+
+    /// Give the gaps of some writers to one that stands for them. They include that one if it has gaps.
+    fn merge(&mut self, writers: &[WriterId], owner: WriterId) {
+        let mut all = Vec::new();
+        for writer in writers {
+            for (number, mut gap) in self.take(*writer) {
+                // Ids are unique only within a writer, and replacing one gap must not remove another.
+                gap.id ^= writer.hash();
+                all.push((number, gap));
             }
         }
-        self.put(owner, gaps);
+        self.put(owner, all);
+    }
+
+    /// Whether the gaps of a writer may have been merged with those of others.
+    pub(super) fn is_merged(&self, writer: WriterId) -> bool {
+        let [_, wider @ ..] = writer.covering();
+        wider.iter().any(|owner| self.rows.get(owner).is_some())
+    }
+
+    /// Apply `Gap::end_at` to the gaps of the writers that one stands for.
+    pub(super) fn end_at(&mut self, all: WriterId, last: i64) {
+        let later = self.of(all.range()).filter(|(_, gap)| gap.until > last);
+        for writer in later.map(|(writer, _)| writer).collect::<BTreeSet<_>>() {
+            for (_, gap) in self.rows.get_mut(&writer).into_iter().flatten() {
+                gap.end_at(last);
+            }
+        }
     }
 
     /// Remove the gaps that end before a time.
@@ -178,6 +215,7 @@ impl Gaps {
 
     pub(super) fn clear(&mut self) {
         self.rows.clear();
+        self.routes.clear();
         self.index.clear();
     }
 
@@ -187,24 +225,27 @@ impl Gaps {
         let devices = std::iter::successors(device, |own| Some(own.rsplit_once('/')?.0));
         let all = [ALL, of_key(source.key)].into_iter();
         let all = all.chain(devices.map(of_device));
-        let all = all.chain(source.writers.iter().copied());
-        all.chain(source.is_shared.then_some(SHARED))
+        let listed = all
+            .chain(source.is_shared.then_some(SHARED))
             .flat_map(move |bucket| {
                 let found = self.index.range((bucket, WriterId::default())..);
-                found.take_while(move |(own, _)| *own == bucket)
-            })
-            .flat_map(|&(bucket, writer)| {
+                found.take_while(move |(own, _)| *own == bucket).copied()
+            });
+        let own = source.writers.iter().flat_map(|writer| writer.covering());
+        listed
+            .chain(own.map(|writer| (SHARED, writer)))
+            .flat_map(|(bucket, writer)| {
                 let gaps = self.rows.get(&writer).into_iter().flatten();
-                gaps.filter(move |(_, gap)| buckets(writer, gap).any(|own| own == bucket))
+                gaps.filter(move |(_, gap)| bucket_of(gap) == bucket)
             })
     }
 
     fn index(&mut self) {
         self.index.clear();
+        self.routes.clear();
         for (writer, gaps) in self.rows.range(..) {
-            for (_, gap) in gaps {
-                (self.index).extend(buckets(writer, gap).map(|bucket| (bucket, writer)));
-            }
+            *self.routes.entry(writer.route).or_default() += 1;
+            (self.index).extend(gaps.iter().map(|(_, gap)| (bucket_of(gap), writer)));
         }
     }
 }

@@ -1,8 +1,11 @@
 //! Applies the `GapEffect` of a stage with durable inputs: records their gaps, and taints the results that depend on them.
 //!
 //! Invariants
-//! - An input has at most `GAPS_MAX` gaps. Beyond that, they are merged, which never makes them smaller.
+//! - An input has at most `GAPS_MAX` gaps. Beyond that, those of the route with the most are merged, which never makes them
+//!   smaller. Gaps of different routes are merged only if each has one.
 //! - If a gap may be the reason why an item has no result, the later stages get a gap for that result.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +14,7 @@ use super::watermark::SECOND;
 use super::{BuildError, Item, Operator, Out, Record, load, save};
 use crate::gap::{AT_NEXT_EVENT, Cause, Gap, Scope, TIMES};
 use crate::key::{self, FullKey};
-use crate::origin::{ANY_SOURCE, OriginId, SHARED, WriterId};
+use crate::origin::{OriginId, SHARED, WriterId};
 use crate::progress::{News, Progress};
 use crate::registry::STATE_PARTIAL;
 
@@ -30,10 +33,7 @@ struct Row {
 impl Row {
     /// Whether the missing events may apply to a key. `known` is an item of the same input for that key.
     fn has_key(&self, key: &FullKey, known: Option<&Record>) -> bool {
-        let is_writer = |id: OriginId| {
-            id.is_local()
-                || [id.writer(), id.writer().with_source(ANY_SOURCE)].contains(&self.writer)
-        };
+        let is_writer = |id: OriginId| id.is_local() || self.writer.range().contains(&id.writer());
         match &self.gap.scope {
             Scope::All => true,
             Scope::Key(own) => key::covering(key).any(|wider| wider == *own),
@@ -96,25 +96,53 @@ impl InputGaps {
             return;
         }
         let gap = gap.clone();
-        let is_full = self.rows.iter().filter(|row| row.port == port).count() >= GAPS_MAX;
-        let own = self
-            .rows
-            .iter_mut()
-            .filter(|row| is_full && row.port == port);
+        self.rows.push(Row { port, writer, gap });
+        if self.rows.iter().filter(|row| row.port == port).count() > GAPS_MAX {
+            self.merge(port);
+        }
+    }
+
+    /// Merge the newest gap of the route that has the most with the one that is most like it.
+    #[cold]
+    fn merge(&mut self, port: usize) {
+        let mut routes = BTreeMap::new();
+        for (place, row) in (self.rows.iter().enumerate()).filter(|(_, row)| row.port == port) {
+            let (count, newest) = routes.entry(row.writer.route).or_insert((0, 0));
+            (*count, *newest) = (*count + 1, place);
+        }
+        let Some((_, newest)) = routes.into_values().max() else {
+            return;
+        };
+        let Row { writer, gap, .. } = self.rows.remove(newest);
         let distance = |row: &&mut Row| {
-            let is_open = row.gap.is_open();
             (
-                is_open != gap.is_open(),
+                row.writer.route != writer.route,
+                row.gap.is_open() != gap.is_open(),
                 row.writer != writer,
                 row.gap.scope != gap.scope,
             )
         };
+        let own = self.rows.iter_mut().filter(|row| row.port == port);
         let Some(nearest) = own.min_by_key(distance) else {
-            return self.rows.push(Row { port, writer, gap });
+            return;
         };
+        let covers = |owner: &WriterId| owner.range().contains(&nearest.writer);
+        let common = writer.covering().into_iter().find(covers);
+        // The retirement of the writer whose gap lasts longer must end the merged one.
+        let later = (gap.until > nearest.gap.until).then_some(writer);
+        nearest.writer = common.or(later).unwrap_or(nearest.writer);
         nearest.gap.include(&gap);
-        if nearest.writer != writer && nearest.gap.scope == Scope::Writer {
+        if common.is_none() && nearest.gap.scope == Scope::Writer {
             nearest.gap.scope = Scope::All;
+        }
+    }
+
+    /// See `News::gaps_end`.
+    pub(crate) fn end_at(&mut self, all: WriterId, last: i64) {
+        for row in &mut self.rows {
+            if all.range().contains(&row.writer) {
+                row.gap.end_at(last);
+            }
         }
     }
 

@@ -76,6 +76,7 @@ mod window;
 pub use announcer::Announcer;
 pub use chunk::{Batch, Chunk, Column, Ran};
 pub use fold::{Aggregate, Fold};
+pub use gaps::ROUTE_WRITERS;
 pub use item::{Item, Lineage, Position, Record};
 pub use partition::partition_of;
 pub use probe::Probe;

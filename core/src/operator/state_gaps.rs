@@ -41,6 +41,11 @@ impl StateGaps {
         }
     }
 
+    /// See `News::gaps_end`.
+    pub(crate) fn end_at(&mut self, all: WriterId, last: i64) {
+        self.gaps.end_at(all, last);
+    }
+
     /// Taint an item that is in a gap of its key, or the first after one. Returns whether it is the latter.
     #[inline]
     pub(super) fn check(&mut self, item: &mut Record) -> bool {

@@ -79,7 +79,7 @@ pub(super) struct State {
     day: WallClockMonitor,
     /// No `News::WrittenBefore` applies from this time of storage on.
     limits_end_at: i64,
-    /// The longest wait of any writer, ns.
+    /// The longest wait of any writer that is not retired, ns.
     pub(super) wait_max: i64,
     /// Up to this time, the later stages know which results may be missing within `Clock::horizon` of a gap.
     extended_until: i64,
@@ -401,6 +401,8 @@ impl Watermarks {
         } = progress;
         self.has_tick = origin.name == passing::TICK || matches!(news, News::Retired(_));
         match news {
+            News::GapsEnd(time) => return self.take_gaps_end(writer.1, time, out),
+            News::Retired(time) if self.clock.watermark => self.end_all_gaps(writer.1, time, out),
             _ if self.clock.watermark && !matches!(news, News::Gap(_)) => {}
             News::Reached { .. } | News::Writes(..) if self.clock.has_own_time() => {}
             News::Reached {

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Route
 from meshfold.mesh import Node
 from meshfold_mesh.log import ProducerId, ReaderOffset, Sections
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader
 from meshfold_mesh.log.offset import EARLIER_RUNS
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.snapshots import load_values
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.producer_groups import consumer_group, group_id, group_name
+from meshfold_native import Gap, Report
 
 
 async def store_as(
@@ -37,6 +38,32 @@ async def _store_as(
     writer = await appender._writer(route)
     _, batch = appender._encode(route, [(value, {}) for value in values], producer_id, first_seq)
     await writer.append(batch, EntryHeader(token, producer_id), route.schema.id)
+
+
+async def store_reports_as(node: Node, route: Route[Any], reports: Mapping[ProducerId, bytes]) -> None:
+    """Store a progress report under each of some producer ids."""
+
+    async def store() -> None:
+        log, options = parts_of(node).store.routes.log, ShareOptions.of(route)
+        declared = await log.declare(route, options.delivery, options.retention)
+        for producer_id, content in reports.items():
+            stamp, header = await log.wait_for_stamp(route), EntryHeader(0, producer_id)
+            frames = log.seal(route, Sections(1, 0, content, b""), stamp, header, PROGRESS_SCHEMA)
+            await log.store_with_retries(route, frames, declared)
+
+    await node._lifecycle.reply(store())
+
+
+def invented_id(number: int) -> ProducerId:
+    return ProducerId.named(f"invented-{number}").with_incarnation(b"12345678")
+
+
+def flood_of_gaps(since_ns: int) -> dict[ProducerId, bytes]:
+    """Return reports with gaps of 50 years for more sources than a stage keeps apart."""
+    report = Report()
+    for source in range(1, 121):
+        report.gap(Gap("source", since_ns, since_ns + 50 * 365 * 86_400 * 10**9), source)
+    return dict.fromkeys(map(invented_id, range(70)), report.encode())
 
 
 def task_id(node: Node, task: TaskName, *, failover: bool = True) -> ProducerId:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from collections.abc import Awaitable, Generator
 from random import Random
@@ -11,6 +12,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 import meshfold as mf
+from mesh.tests.support.forgery import flood_of_gaps, store_reports_as
 from mesh.tests.support.node_parts import parts_of, services_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.testing import SimulatedMesh
@@ -49,6 +51,8 @@ TIMEOUT_S: Final = 0.5
 LIES: Final = 0.15
 #: The further requests in each round, of the calls that have changed the mesh for the attacker.
 FURTHER_REQUESTS: Final = 150
+#: With one in so many seeds, a device or a site begins with more gaps than a stage keeps apart.
+FLOOD_SEEDS: Final = 5
 #: The kinds of progress reports, which are the values of `first_seq`.
 REPORT_KINDS: Final = range(1, 2 + max(value for name, value in vars(entry).items() if name.endswith("_SEQ")))
 VOTER_RECORDS: Final[tuple[tuple[VersionedCodec[Any], int], ...]] = (
@@ -74,6 +78,7 @@ class Attacker:
         self._reports = Reports(self._dice, self._records)
         #: by the name of the call, or of the kind of frame or of entry in a report
         self.sent = Counter[str]()
+        self._floods = seed % FLOOD_SEEDS == 0 and kind != "runner"
         self._is_lying = False
         self._accepted: dict[str, Call[Any, Any]] = {}
         #: the requests that are being sent, by their `id`
@@ -148,6 +153,8 @@ class Attacker:
         """
         self._learn_names(victims)
         end_s = own.elapsed_s + seconds
+        if self._floods and (node := own.node(THIEF)):
+            await store_reports_as(node, LITRES.of(THIEF), flood_of_gaps(time.time_ns()))
         for number in range(ROUNDS):
             self._is_lying = number == ROUNDS - 1
             if (node := own.node(THIEF)) is None:

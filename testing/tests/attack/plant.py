@@ -130,7 +130,7 @@ class Plant:
             self._seen[reader].add((event.device, event.value))
 
     async def results(self, retired_s: int, until_s: int) -> Results:
-        """Return the results that only depend on the honest parties, and which shared ones are final."""
+        """Return the results that only depend on the honest parties, and which shared ones are complete."""
         centre = self.mesh.node(CENTRE)
         assert centre is not None, "the centre has ended"
         results: Results = {reader: sorted(seen) for reader, seen in self._seen.items()}
@@ -142,9 +142,12 @@ class Plant:
             )
         latest = centre.graph.latest_by_key(self._level).values()
         results["latest"] = sorted((event.device, event.value) for event in latest if self._is_honest(event))
-        final = {self._window(event) for event in await centre.history(TOTALS) if not event.provisional}
+        totals = await centre.history(TOTALS)
+        final = {self._window(event) for event in totals if not event.provisional}
+        complete = final - {self._window(event) for event in totals if "STATE_PARTIAL" in event.taints}
         own = {window for _, window, *_ in results[SUMS.text]}
         results["final totals"] = sorted(window for window in final & own if window >= retired_s)
+        results["complete totals"] = sorted(window for window in complete & own if window >= retired_s)
         if self._field is self.mesh and (meter := self.mesh.node(METERS[0])):
             results["call"] = await meter.call(DOUBLE, 21)
         return results

@@ -93,6 +93,9 @@ def undisturbed(sender: str) -> Results:
 def differences(sender: str, results: Results) -> list[str]:
     found = []
     for name, expected in undisturbed(sender).items():
+        if sender == "runner" and name == "complete totals":
+            # What it has stated for a consumer with failover does not end with its retirement alone.
+            continue
         if (got := results[name]) != expected:
             if isinstance(expected, list):
                 got, expected = (

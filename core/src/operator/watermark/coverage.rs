@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::writers::{Writer, range_of};
+use super::writers::Writer;
 use super::{NOTHING, PORTS, UNKNOWN, Watermarks};
 use crate::event::mix;
 use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope, TIMES};
@@ -12,7 +12,7 @@ use crate::operator::Out;
 use crate::operator::gaps::Source;
 use crate::operator::keyed::Key;
 use crate::origin::{ANY_SOURCE, WriterId};
-use crate::progress::News;
+use crate::progress::{News, SKEW_MAX};
 use crate::registry::STATE_PARTIAL;
 
 /// Gaps are extended in steps of this length, so that accepting them has an effect, ns.
@@ -57,11 +57,9 @@ impl Watermarks {
 
     fn first_gap(&self, key: &Key, which: impl Fn(&Gap) -> bool) -> Option<i64> {
         let known = self.keys.get(key).map(|entry| &entry.state);
-        let mut writers: Vec<_> = (known.iter().flat_map(|it| &it.sources))
-            .map(WriterId::hash)
-            .collect();
+        let mut writers = known.map_or_else(Vec::new, |it| it.sources.clone());
         let count = writers.len();
-        writers.push(WriterId::default().hash());
+        writers.push(WriterId::default());
         let source = Source {
             key,
             writers: &writers,
@@ -155,9 +153,11 @@ impl Watermarks {
 
     /// Give a new writer the gaps of its whole producer.
     pub(super) fn inherit_gaps(&mut self, writer: Writer, out: &mut Out) {
-        let all = writer.1.with_source(ANY_SOURCE);
-        let gaps = self.producer_gaps.of(all..=all).map(|(_, gap)| gap.clone());
-        for gap in gaps.collect::<Vec<_>>() {
+        let [_, wider @ ..] = writer.1.covering();
+        let gaps = wider
+            .iter()
+            .flat_map(|all| self.producer_gaps.of(*all..=*all));
+        for gap in gaps.map(|(_, gap)| gap.clone()).collect::<Vec<_>>() {
             self.resolve_gap(writer, gap, out);
         }
     }
@@ -248,7 +248,7 @@ impl Watermarks {
         }
     }
 
-    /// Let some gaps of the writers in `range_of` end at a time, unless they end earlier.
+    /// Let some gaps of the writers in `WriterId::range` end at a time, unless they end earlier.
     pub(super) fn end_gaps(
         &mut self,
         all: WriterId,
@@ -256,7 +256,7 @@ impl Watermarks {
         which: impl Fn(&Gap) -> bool,
         out: &mut Out,
     ) {
-        let found = self.gaps.of(range_of(all));
+        let found = self.gaps.of(all.range());
         let found = found.filter(|(_, gap)| gap.until > until && which(gap));
         for (writer, mut gap) in found.map(|(of, gap)| (of, gap.clone())).collect::<Vec<_>>() {
             (gap.until, gap.is_filled) = (until, until < gap.since);
@@ -265,6 +265,39 @@ impl Watermarks {
             }
             self.set_gap(writer, &gap, out);
         }
+    }
+
+    /// End the gaps of retired writers, here and in the later stages.
+    pub(super) fn end_all_gaps(&mut self, all: WriterId, time: i64, out: &mut Out) {
+        self.pass_gaps_end(all, time, out);
+        self.end_gaps(all, time, |_| true, out);
+        self.producer_gaps.end_at(all, time);
+    }
+
+    /// See `News::GapsEnd`. The earlier stage does not know the gaps that this one has found, so they remain.
+    pub(super) fn take_gaps_end(&mut self, all: WriterId, time: i64, out: &mut Out) {
+        let found = self.gaps.of(all.range()).map(|(_, gap)| gap);
+        let is_own =
+            |gap: &&Gap| (0..self.clock.ports).any(|it| gap.id == self.own_id(it, gap.cause));
+        let own: BTreeSet<_> = found.filter(is_own).map(|gap| gap.id).collect();
+        self.pass_gaps_end(all, time, out);
+        self.end_gaps(all, time, |gap| !own.contains(&gap.id), out);
+        self.producer_gaps.end_at(all, time);
+        for (writer, gap) in self
+            .gaps
+            .of(all.range())
+            .filter(|(_, gap)| gap.until > time)
+        {
+            self.pass_gap(writer, gap, out);
+        }
+    }
+
+    /// Pass on a time that is after all results which may be missing because of the items so far.
+    fn pass_gaps_end(&self, all: WriterId, time: i64, out: &mut Out) {
+        let last = time.max(self.now.saturating_add(SKEW_MAX)).min(TIMES.1);
+        let last = (self.widen)(last, last).1.max(last);
+        let last = last.saturating_add(self.clock.horizon).min(TIMES.1);
+        self.tell(all.origin(0), News::GapsEnd(last), out);
     }
 
     fn set_gap(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {
@@ -393,9 +426,17 @@ impl Watermarks {
         }
     }
 
-    /// Iterate over all gaps.
-    pub(in crate::operator) fn gaps(&self) -> impl Iterator<Item = (WriterId, &Gap)> {
-        self.gaps.of(..)
+    /// Iterate over the gaps of some writers.
+    pub(in crate::operator) fn gaps(
+        &self,
+        writers: impl std::ops::RangeBounds<WriterId>,
+    ) -> impl Iterator<Item = (WriterId, &Gap)> {
+        self.gaps.of(writers)
+    }
+
+    /// See `Gaps::is_merged`.
+    pub(in crate::operator) fn has_merged_gaps(&self, writer: WriterId) -> bool {
+        self.gaps.is_merged(writer)
     }
 
     /// Remove the gaps that no further result can overlap, and end those of origins that were behind and have ended.

@@ -4,8 +4,6 @@
 //! gap until it returns. An origin that has not advanced for that long, although its writer was heard, is only idle. It
 //! ends without a gap.
 
-use std::ops::RangeInclusive;
-
 use serde::{Deserialize, Serialize};
 
 use super::origins::{DAY, OriginTime, WAIT_MAX, may_end, minute_of};
@@ -13,7 +11,7 @@ use super::{NOTHING, UNKNOWN, Watermarks};
 use crate::event::Tag;
 use crate::gap::{Cause, OPEN};
 use crate::operator::Out;
-use crate::origin::{ANY_SOURCE, OriginId, STORE, WriterId};
+use crate::origin::{ANY_PRODUCER, ANY_SOURCE, OriginId, STORE, WriterId};
 use crate::progress::{MaxAge, News};
 
 /// The names of origins that stand for others: those of a producer that has not reported them yet, the same as another
@@ -51,28 +49,20 @@ pub(super) struct WriterTime {
     has_idle_origins: bool,
 }
 
-/// Return the range of a writer, or with `ANY_SOURCE` that of all writers of its producer.
-pub(super) fn range_of(writer: WriterId) -> RangeInclusive<WriterId> {
-    match writer.source {
-        ANY_SOURCE => writer.with_source(0)..=writer,
-        _ => writer..=writer,
-    }
-}
-
 impl Watermarks {
-    /// Return the known writers in `range_of`.
+    /// Return the known writers in `WriterId::range`.
     pub(super) fn writers_in(&self, (port, writer): Writer) -> Vec<Writer> {
-        let (first, last) = range_of(writer).into_inner();
+        let (first, last) = writer.range().into_inner();
         let found = self.writers.range((port, first)..=(port, last));
         found.map(|(writer, _)| writer).collect()
     }
 
-    /// Iterate over the origins of the writers in `range_of`, with their numbers.
+    /// Iterate over the origins of the writers in `WriterId::range`, with their numbers.
     pub(super) fn origins_of(
         &self,
         (port, writer): Writer,
     ) -> impl Iterator<Item = (u64, &OriginTime)> {
-        let (first, last) = range_of(writer).into_inner();
+        let (first, last) = writer.range().into_inner();
         let numbers = (self.numbers).range((port, first.origin(0))..=(port, last.origin(u64::MAX)));
         numbers.filter_map(|(_, number)| Some((*number, self.origins.get(number)?)))
     }
@@ -122,6 +112,7 @@ impl Watermarks {
             News::Backlog(time) => self.begin_backlog(writer, time, out),
             News::CaughtUp(time) => self.end_backlog(writer, time, out),
             News::Retired(time) => self.retire(writer, time, out),
+            News::WaitsLess(ns) => self.lower_wait(writer, ns, out),
             News::Waits(_) | News::Stored(_) => {
                 let now = minute_of(out.storage_time());
                 let Some(known) = self.writer(writer, out) else {
@@ -249,7 +240,7 @@ impl Watermarks {
     /// See `News::Missing`.
     fn pause(&mut self, all: Writer, is_paused: bool, out: &mut Out) {
         if is_paused && self.writers_in(all).is_empty() {
-            self.writer((all.0, *range_of(all.1).start()), out);
+            self.writer((all.0, *all.1.range().start()), out);
         }
         for writer in self.writers_in(all) {
             if let Some(known) = self.writers.get_mut(&writer) {
@@ -299,8 +290,34 @@ impl Watermarks {
         self.numbers.get(&(port, id)).copied()
     }
 
-    fn retire(&mut self, all: Writer, time: i64, out: &mut Out) {
+    /// See `News::WaitsLess`.
+    fn lower_wait(&mut self, all: Writer, ns: i64, out: &mut Out) {
+        let longest = self.state.wait_max;
+        if longest <= ns.max(WAIT_MAX) {
+            return;
+        }
+        // The writer that has stated it may have been evicted.
+        let mut was_longest = all.1.producer == ANY_PRODUCER;
         for writer in self.writers_in(all) {
+            if let Some(known) = self.writers.get_mut(&writer) {
+                was_longest |= known.wait.0 == longest;
+                known.wait.0 = known.wait.0.min(ns);
+            }
+        }
+        if was_longest {
+            let waits = self.writers.range(..).map(|(_, known)| known.wait.0);
+            self.state.wait_max = waits.fold(WAIT_MAX, i64::max);
+        }
+        // Its next visit of the writers finds when each is given up now.
+        self.check_at(self.now.saturating_add(HOUR));
+        self.tell(all.1.origin(0), News::WaitsLess(ns), out);
+    }
+
+    fn retire(&mut self, all: Writer, time: i64, out: &mut Out) {
+        self.lower_wait(all, 0, out);
+        let mut writers = self.writers_in(all);
+        writers.retain(|(_, writer)| writer.producer != STORE);
+        for writer in writers.iter().copied() {
             let clock = self.writers.get(&writer).and_then(|known| known.clock);
             let is_own = self.origins_of(writer).all(|(_, known)| !known.is_derived);
             let reported = clock.filter(|(_, age)| is_own && *age == MaxAge::Undeclared);
@@ -312,8 +329,14 @@ impl Watermarks {
                 self.add_own_gap(writer, Cause::Retired, since, time, out);
             }
         }
-        self.end_gaps(all.1, time, |_| true, out);
-        self.remove_writer(all);
+        self.end_all_gaps(all.1, time, out);
+        if all.1.producer != ANY_PRODUCER {
+            return self.remove_writer(all);
+        }
+        writers.dedup_by_key(|(_, writer)| writer.producer);
+        for (port, writer) in writers {
+            self.remove_writer((port, writer.with_source(ANY_SOURCE)));
+        }
     }
 
     /// Return the time from which a writer may have events that have not arrived. None if it has none.
@@ -323,7 +346,7 @@ impl Watermarks {
         (is_running && counts).then(|| self.after_watermark(writer))
     }
 
-    /// Forget the writers in `range_of`, and end their origins.
+    /// Forget the writers in `WriterId::range`, and end their origins.
     pub(super) fn remove_writer(&mut self, all: Writer) {
         let numbers: Vec<_> = self.origins_of(all).map(|(number, _)| number).collect();
         for writer in self.writers_in(all) {

@@ -30,7 +30,7 @@ from meshfold_mesh.member.enrolment.enrolment import Predecessors
 from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
-from meshfold_native import Gap, Report, batch_times, replayed_since
+from meshfold_native import ANY_PRODUCER, ROUTE_WRITERS, Gap, Report, batch_times, replayed_since
 from meshfold_security.replay import SEQ_GAP_MAX
 
 __all__ = ("GAPS_MAX", "REFILL_NS", "GapDetector", "empty_report")
@@ -318,7 +318,25 @@ class GapDetector:
                     self._offset.set_producer(name, replace(state, retired_ns=time_ns))
                 else:
                     reports.append((name[8:], _retired(state, time_ns)))
+        if time_ns := self._route_retired_ns(tag, {producer for producer, _ in reports}, times_ns):
+            reports.append((ANY_PRODUCER, Report().retired(time_ns).encode()))
         return replace(batch, meta=b"", reports=tuple(reports))
+
+    def _route_retired_ns(self, tag: bytes, retired: set[bytes], times_ns: dict[bytes, int]) -> int:
+        """Return when the last writer of a route with many producers was retired, or 0 if one is left.
+
+        The offset may have evicted some of those producers, and a stage may have merged their gaps.
+        """
+        if len(retired) <= ROUTE_WRITERS:
+            return 0
+        time_ns = max(times_ns.values())
+        states = {name[8:]: state for name, state in self._offset.producers.items() if name[:8] == tag}
+        names = {states[producer].name for producer in retired}
+        for producer, state in states.items():
+            is_predecessor = state.name in names and 0 < state.stored_ns <= time_ns and not state.retired_ns
+            if state.name and producer not in retired and not is_predecessor:
+                return 0
+        return time_ns
 
     def with_own_retirements(self, report: Batch) -> Batch:
         """End the nodes that this one replaces once a report of its clock shows that it has caught up."""
