@@ -88,7 +88,7 @@ async def test_a_node_that_a_report_names_is_shown_as_the_claim_of_its_writer(
     await store_reports_as(thief, STOLEN, {invented_id(0): reached, invented_id(1): gap})
     await measure(mesh, meter, TOTALS)
     (warning,) = [line for line in (await mesh.status()).warnings if "are waiting for" in line]
-    assert "meter on" not in warning and "UTC (which reports that it waits for meter)" in warning
+    assert "meter on" not in warning and "UTC (which reports that it is waiting for meter)" in warning
     assert "report is not verified" in warning
     (reported,) = (await meter.history(TOTALS)).gaps
     assert str(reported).endswith("producer 'meter'), as a writer of the route reports")

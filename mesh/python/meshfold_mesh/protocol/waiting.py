@@ -45,7 +45,9 @@ class WaitingOrigin(Record, frozen=True):
         key = "" if self.key is None else f"the key {self.key!r} of "
         since = datetime.fromtimestamp(self.since_ms // 1000, UTC)
         cause = (
-            "" if self.reported_cause is None else f" (which reports that it waits for {self.reported_cause})"
+            ""
+            if self.reported_cause is None
+            else f" (which reports that it is waiting for {self.reported_cause})"
         )
         return f"{key}{self.producer} on {self.route} since {since:%Y-%m-%d %H:%M} UTC{cause}"
 
