@@ -27,6 +27,14 @@ if [[ -z ${MESHFOLD_TEST_IMAGE:-} ]]; then
 fi
 MESHFOLD_TEST_NATS_IMAGE=$(tools/nats_image.sh)
 export MESHFOLD_TEST_NATS_IMAGE
-# When process 1 of these namespaces ends, the kernel removes every process, mount and network device of the cluster.
-PATH=$PATH:$programs/bin unshare --net --mount --pid --fork --kill-child --mount-proc \
-    bash -c '"$@" & wait $!' init .venv/bin/python -m pytest helm/cluster -m "not rehearsal" "$@"
+# Each file creates a cluster, so it gets namespaces of its own. When their process 1 ends, the kernel removes every process, mount
+# and network device of that cluster.
+readonly no_tests=5 # pytest's exit code if the arguments select none
+result=$no_tests
+for file in helm/cluster/test_*.py; do
+    code=0
+    PATH=$PATH:$programs/bin unshare --net --mount --pid --fork --kill-child --mount-proc \
+        bash -c '"$@" & wait $!' init .venv/bin/python -m pytest "$file" -m "not rehearsal" "$@" || code=$?
+    if ((code != no_tests && (result == 0 || result == no_tests))); then result=$code; fi
+done
+exit "$result"
