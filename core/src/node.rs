@@ -505,7 +505,10 @@ impl Stage {
                 gaps.add(progress.origin.writer(), gap);
             }
         }
-        if let Some(last) = progress.news.gaps_end() {
+        let is_reset = progress.news == News::Reset;
+        let reset_at =
+            is_reset.then(|| out.storage_time().saturating_add(crate::progress::SKEW_MAX));
+        if let Some(last) = progress.news.gaps_end().or(reset_at) {
             self.gaps.end_at(progress.origin.writer(), last);
             if let Run::Native(operator) = &mut self.run
                 && let Some(gaps) = operator.state_gaps(port)

@@ -108,6 +108,11 @@ pub enum News {
     GapsEnd(i64),
     /// Lowers `Waits` to this, because the writer that has asked for more was retired, ns.
     WaitsLess(i64),
+    /// What was stated in the producer's name may be forged. Its backlogs, pauses and gaps in the future end now. Its origins
+    /// and expected producers end with the next `Complete`, unless it names them again.
+    Reset,
+    /// The origin outlasts a `Reset`, also at a stage that gets no `Reached`.
+    Keeps,
 }
 
 /// How old an event may be when it is published.
@@ -180,7 +185,7 @@ impl News {
                 ..
             }) => fits(text),
             Self::Gap(_) | Self::GapsEnd(_) | Self::Stopped | Self::Missing(_) => true,
-            Self::Retired(_) | Self::Replayed(_) => source == ANY_SOURCE,
+            Self::Retired(_) | Self::Replayed(_) | Self::Reset => source == ANY_SOURCE,
             Self::Complete
             | Self::Expects(_)
             | Self::Waits(_)
@@ -194,7 +199,10 @@ impl News {
     }
 
     /// Whether a stage visits all origins of the writer for it. Only the last one of a kind in a report then counts.
-    fn is_costly(&self) -> bool {
+    fn is_costly(&self, name: u64) -> bool {
+        if *self == Self::Keeps {
+            return name == 0;
+        }
         matches!(
             self,
             Self::Complete
@@ -205,6 +213,7 @@ impl News {
                 | Self::Replayed(_)
                 | Self::GapsEnd(_)
                 | Self::WaitsLess(_)
+                | Self::Reset
         )
     }
 }
@@ -342,7 +351,7 @@ impl Report {
             if !news.is_valid(producer, source) {
                 return None;
             }
-            if news.is_costly() && !seen.insert((source, discriminant(&news))) {
+            if news.is_costly(name) && !seen.insert((source, discriminant(&news))) {
                 continue;
             }
             match &mut news {

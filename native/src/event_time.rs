@@ -234,14 +234,16 @@ pub(crate) fn progress_interval(graph: &GraphBase, number: u32) -> Option<i64> {
 
 /// Return the reports of an announcer that come before the events since the last call, and those that come after them.
 #[pyfunction]
+#[pyo3(signature = (graph, number, siblings, resets=false))]
 pub(crate) fn take_progress(
     graph: &GraphBase,
     number: u32,
     siblings: Vec<Tag>,
+    resets: bool,
 ) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let mut state = graph.state();
     let announcer = state.engine.announcer(number);
-    let reports = announcer.map(|(announcer, epoch)| announcer.take(epoch, &siblings));
+    let reports = announcer.map(|(announcer, epoch)| announcer.take(epoch, &siblings, resets));
     reports.unwrap_or_default().into()
 }
 

@@ -186,7 +186,9 @@ impl Announcer {
     /// Return the reports that come before the events since the last call, and those that come after them.
     ///
     /// * `siblings`: the producers of the other partitions
-    pub fn take(&mut self, epoch: u16, siblings: &[Tag]) -> [Vec<Vec<u8>>; 2] {
+    /// * `resets`: whether they replace all earlier reports. See `News::Reset`
+    pub fn take(&mut self, epoch: u16, siblings: &[Tag], resets: bool) -> [Vec<Vec<u8>>; 2] {
+        self.has_reported &= !resets;
         let mut out = Out::default();
         self.keep_step();
         self.watermarks.repeat(!self.has_reported, &mut out);
@@ -197,7 +199,8 @@ impl Announcer {
 
         let named =
             |(origin, news): (OriginId, News)| (origin.in_output().source, origin.name, news);
-        let mut before: Vec<_> = self.urgent.drain(..).chain(gaps).map(named).collect();
+        let mut before = Vec::from_iter(resets.then_some((ANY_SOURCE, 0, News::Reset)));
+        before.extend(self.urgent.drain(..).chain(gaps).map(named));
         before.extend(self.take_gaps_ends());
         let mut after: Vec<_> = siblings
             .iter()
@@ -210,6 +213,13 @@ impl Announcer {
             News::Ended => (2, 0),
             _ => (0, 0),
         });
+        if resets {
+            let kept = after
+                .iter()
+                .filter(|(.., news)| matches!(news, News::Reached { .. }));
+            let kept = kept.map(|(source, name, _)| (*source, *name, News::Keeps));
+            after.extend(kept.collect::<Vec<_>>());
+        }
         let statements = std::mem::take(&mut self.statements).into_iter();
         let statements = statements.map(|((_, writer), news)| (writer.origin(0), news));
         after.extend(statements.chain(filled).map(named));

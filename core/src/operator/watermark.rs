@@ -19,6 +19,7 @@ mod early;
 mod keys;
 mod origins;
 mod passing;
+mod resets;
 mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -403,7 +404,7 @@ impl Watermarks {
         match news {
             News::GapsEnd(time) => return self.take_gaps_end(writer.1, time, out),
             News::Retired(time) if self.clock.watermark => self.end_all_gaps(writer.1, time, out),
-            _ if self.clock.watermark && !matches!(news, News::Gap(_)) => {}
+            _ if self.clock.watermark && !matches!(news, News::Gap(_) | News::Reset) => {}
             News::Reached { .. } | News::Writes(..) if self.clock.has_own_time() => {}
             News::Reached {
                 time,
@@ -440,6 +441,8 @@ impl Watermarks {
             News::Ended => self.end_origin(port, origin),
             News::Expects(producer) => self.expect(port, origin, producer, out),
             News::Complete => self.complete(port, origin, epoch, out),
+            News::Reset => self.reset_producer(writer, epoch, out),
+            News::Keeps => self.keep_origin(port, origin, epoch),
             News::Gap(gap) => self.take_gap(writer, gap, out),
             News::Unread { since, is_shared } => self.take_unread(writer, since, is_shared, out),
             News::Replayed(since) => {

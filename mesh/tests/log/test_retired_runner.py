@@ -85,6 +85,15 @@ async def store_future_claim(node: mf.Node) -> None:
     await store_record(node, ChangelogRecord("claim", 2**30))
 
 
+async def mark_last_commit(node: mf.Node) -> None:
+    log = parts_of(node).store.routes.log
+
+    async def mark() -> None:
+        await log.trim(TASK.changelog, 1, await log.generation(TASK.changelog), 2**63 - 1)
+
+    await node._lifecycle.reply(mark())
+
+
 async def supersede_current_state(node: mf.Node) -> None:
     """Report a rewind that has not happened, with a token that no later report reaches."""
     (task,) = (await node.admin.query(CONSUMER_LIST, ListTasks("alarm"))).tasks
@@ -164,3 +173,13 @@ async def test_status_names_a_damaged_checkpoint_and_a_rewind_repairs_it(
     assert pager is not None
     assert [event.value for event in await pager.history(ALARMS) if event.value > 0] == [1, 2, 3]
     assert "consumer alarm" not in (await mesh.command("status", check=False)).out
+
+
+async def test_a_consumer_continues_after_the_highest_commit_was_claimed(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    simulated_mesh.allow_failures("outputs may be repeated or missing")
+    kiln, paged = await attacked(simulated_mesh, mark_last_commit)
+    for value in (2, 3):
+        await kiln.publish(CELSIUS, value)
+        await simulated_mesh.until(partial(paged.__contains__, value))

@@ -30,7 +30,7 @@ const ORIGINS_MAX: usize = 1 << 16;
 pub(super) struct OriginTime {
     pub(super) port: usize,
     pub(super) id: OriginId,
-    epoch: u16,
+    pub(super) epoch: u16,
     pub(super) watermark: i64,
     /// The minute of storage in which it began, or last advanced.
     pub(super) advanced_at: i64,
@@ -212,7 +212,9 @@ impl Watermarks {
             self.begin_producer(port, own, out);
         } else {
             let writer = by.writer().with_source(source_of(producer));
-            self.number_of(port, writer.origin(EXPECTED), 0, out);
+            let number = self.number_of(port, writer.origin(EXPECTED), 0, out);
+            // It has an epoch only after a `News::Reset`, and would end with that.
+            self.set_epochs(&[number], 0);
         }
         self.pass_merged(out);
     }
@@ -261,7 +263,7 @@ impl Watermarks {
         }
         if has_changed || epoch == 0 {
             let over = self.origins_of((port, all)).filter(|(_, known)| {
-                known.id.name != EXPECTED && (epoch == 0 || ![0, epoch].contains(&known.epoch))
+                ![0, epoch].contains(&known.epoch) || (epoch == 0 && known.id.name != EXPECTED)
             });
             self.end(&over.map(|(number, _)| number).collect::<Vec<_>>());
         }

@@ -18,7 +18,7 @@ use crate::progress::{MaxAge, News};
 /// producer expects them, and those of a backlog.
 pub(super) const UNREPORTED: u64 = u64::MAX;
 pub(super) const EXPECTED: u64 = u64::MAX - 3;
-const BACKLOG: u64 = u64::MAX - 4;
+pub(super) const BACKLOG: u64 = u64::MAX - 4;
 
 const HOUR: i64 = DAY / 24;
 
@@ -36,7 +36,7 @@ pub(super) struct WriterTime {
     /// See `News::Stored`.
     stored_until: i64,
     /// See `News::WrittenBefore`, with the time of storage at which it ends if the producer does not end it.
-    written_before: Option<(i64, i64)>,
+    pub(super) written_before: Option<(i64, i64)>,
     /// See `News::Backlog`.
     pub(super) backlog: Option<i64>,
     /// Its last `News::Clock`.
@@ -238,7 +238,7 @@ impl Watermarks {
     }
 
     /// See `News::Missing`.
-    fn pause(&mut self, all: Writer, is_paused: bool, out: &mut Out) {
+    pub(super) fn pause(&mut self, all: Writer, is_paused: bool, out: &mut Out) {
         if is_paused && self.writers_in(all).is_empty() {
             self.writer((all.0, *all.1.range().start()), out);
         }

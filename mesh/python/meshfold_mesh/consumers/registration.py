@@ -89,6 +89,9 @@ class Registration:
             if runner.progress(runner.saved_offset()).is_recomputing:
                 # Their statement for other sites has to precede the recomputed results.
                 await self.report_promptly()
+        elif runner.checkpoints.has_retired_runners:
+            # Such a node may have replaced the record, or added those of other tasks.
+            self._is_due.set()
         self._check_inputs()
 
     def _request_report(self, reason: bytes) -> None:
@@ -131,6 +134,7 @@ class Registration:
             runner.progress(runner.saved_offset()),
             caught_up=False,
             outputs=sorted({route.addr.tag for route in task.outputs})[:OUTPUTS_MAX],
+            partitions=0 if task.partitioner is None else task.partitioner.partitions,
             command=AppliedCommands.of(runner.checkpoints.state.parts).seek,
         )
         encoded = TASK_PROGRESS.encode(progress)

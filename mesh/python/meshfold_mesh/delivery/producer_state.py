@@ -54,3 +54,5 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     home_ns: int = 0
     #: the times of the last route statement's writers, which the reader has compared with its frames
     compared_ns: tuple[int, ...] = ()
+    #: for a producer group: its id, followed by the tag of the node that has signed the last frame
+    member: bytes = b""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
 from meshfold_mesh.protocol.consumers import ListedTask
@@ -17,15 +17,19 @@ NAMED_MAX: Final = 5
 
 
 def consumer_findings(
-    running: Sequence[ListedTask], stopped: Sequence[ListedTask], now_ms: int
+    running: Sequence[ListedTask], stopped: Sequence[ListedTask], declared: Container[str], now_ms: int
 ) -> list[Problem]:
-    """Return warnings about overdue commands, results that are computed twice, and input that expires unread.
+    """Return warnings about overdue commands, doubled or abandoned results, and input that expires unread.
 
     A running task reports the events that it has missed itself.
+
+    :param declared: the consumers that a running node declares
     """
     overdue = (task for task in running if task.command and now_ms - task.command.at_ms > OVERDUE_MS)
     warnings = [*map(_overdue, overdue), *map(_doubled, _with_same_results(running))]
     warnings += [_expired(task) for task in stopped if any(map(task.expired_unread, task.progress.inputs))]
+    abandoned = (task for task in stopped if task.failover and task.is_retired and task.progress.outputs)
+    warnings += [_abandoned(task) for task in abandoned if task.name not in declared]
     return list(dict.fromkeys(warnings))[:LISTED_MAX]
 
 
@@ -77,6 +81,17 @@ def _expired(task: ListedTask) -> Problem:
         f"{task.node}: the consumer {task.name} is offline,"
         " and events after its last reported offset have expired",
         f"start it, or run `meshfold consumer unregister {task.name}` if it is no longer needed",
+        "warning",
+    )
+
+
+def _abandoned(task: ListedTask) -> Problem:
+    return Problem(
+        ProblemKind.CONSUMERS,
+        "",
+        f"outputs of {task.name}",
+        f"the last node of the consumer {task.name} is retired, and windows over its outputs wait for it",
+        f"start it on another node, or run `meshfold consumer unregister {task.name}` to end the wait",
         "warning",
     )
 

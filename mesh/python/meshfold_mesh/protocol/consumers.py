@@ -200,6 +200,8 @@ class TaskProgress(Record, frozen=True):
     ordered_inputs: Annotated[list[Name], msgspec.Meta(max_length=INPUTS_MAX)] = []
     #: whether it is a pipeline that has read lazy events, whose payloads a rewind may not get again
     has_lazy_input: bool = False
+    #: in a report to the voters: the partitions of its consumer
+    partitions: Count = 0
 
 
 TASK_PROGRESS: Final = Codec("consumer.progress", TaskProgress)
@@ -291,6 +293,8 @@ class ListedTask(Record, frozen=True):
     stored: _Inputs
     #: whether its node may run it with failover, and so could move its checkpoint to the broker
     may_fail_over: bool = False
+    #: whether its node is retired
+    is_retired: bool = False
 
     def lag(self, progress: TaskProgress) -> int | None:
         """Return the number of stored events that are not processed at `progress`, or None if unknown."""

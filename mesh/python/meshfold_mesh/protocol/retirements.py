@@ -8,6 +8,7 @@ import msgspec
 
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.field_types import Int64
+from meshfold_mesh.protocol.producer_groups import GROUPS_MAX
 
 __all__ = ("RETIRED_MAX", "RETIREMENTS", "VOTERS_GROUP", "WHOLE_SITE", "Retirements")
 
@@ -24,6 +25,9 @@ class Retirements(msgspec.Struct, array_like=True):
 
     #: in ns since 1970, by tag
     times_ns: Annotated[dict[bytes, Int64], msgspec.Meta(max_length=RETIRED_MAX)]
+    #: By the id of each group in which they could run a consumer: the producers of its tasks that write the
+    #: route. Other nodes can continue these, so they do not end.
+    continued: Annotated[dict[bytes, list[bytes]], msgspec.Meta(max_length=GROUPS_MAX)] = {}
 
 
 RETIREMENTS: Final = Codec("log.retirements", Retirements)

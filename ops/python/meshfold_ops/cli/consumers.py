@@ -502,7 +502,8 @@ def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
 def unregister(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
     """Unregister a stopped consumer, and cancel its pending command.
 
-    Its checkpoint is not deleted, so the consumer can still resume.
+    Its checkpoint is not deleted, so the consumer can still resume. If it has failover and its last node is
+    retired, results stop waiting for its outputs.
 
     A failover node that is waiting for this checkpoint stops waiting. It resumes from the copy at the broker
     or, if there is none, starts as a new consumer, by default at the first event. `--yes` is required if such

@@ -69,6 +69,7 @@ class BrokerCheckpoints(Checkpoints):
         #: the retired nodes that could store outputs, and the policy epoch in which they were counted
         self._retired_runners = 0
         self._counted_epoch: int | None = None
+        self._has_new_retirement = False
 
     async def count_retired_runners(self) -> bool:
         """Update `has_retired_runners` if the policy has changed, and return whether there are new ones.
@@ -84,6 +85,18 @@ class BrokerCheckpoints(Checkpoints):
         self._counted_epoch = policy.epoch
         self.has_retired_runners = self._retired_runners > 0
         return self._retired_runners > before
+
+    async def _check_retirements(self) -> None:
+        if await self.count_retired_runners():
+            self._has_new_retirement = True
+
+    def _end_if_runner_retired(self) -> None:
+        """Raise `NotLeader`, so that the next run has a new incarnation, and resets its progress reports."""
+        if self._has_new_retirement:
+            name = self._task.name
+            raise NotLeader(
+                f"a node that could run {name.text} was retired", group=name.election, leader=None
+            )
 
     @property
     def state(self) -> ChangelogState:
@@ -127,12 +140,10 @@ class BrokerCheckpoints(Checkpoints):
     async def commit(
         self, parts: SavedParts, outputs: list[OutputBatch], producer_id: ProducerId, events: int
     ) -> None:
-        """See `Checkpoints.commit`. A retirement ends the run, so that the next one has a new incarnation."""
-        if outputs and await self.count_retired_runners():
-            name = self._task.name
-            raise NotLeader(
-                f"a node that could run {name.text} was retired", group=name.election, leader=None
-            )
+        """See `Checkpoints.commit`."""
+        if outputs:
+            await self._check_retirements()
+            self._end_if_runner_retired()
         added_bytes = self.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
         self.changelog.limit.record_events(events, added_bytes)
         await self.changelog.commit(
@@ -189,6 +200,9 @@ class BrokerCheckpoints(Checkpoints):
                 self.changelog.request_snapshot()
                 request_checkpoint()
             await asyncio.sleep(CHECK_S)
+            with contextlib.suppress(*TRANSIENT):
+                await self._check_retirements()
+            self._end_if_runner_retired()
             with contextlib.suppress(*TRANSIENT, StoreUnavailable):
                 were_lost = await self._log.last_entries.were_lost(route)
                 if were_lost or await self._log.generation(route) != self.changelog.generation:

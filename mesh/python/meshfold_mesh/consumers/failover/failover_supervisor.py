@@ -36,6 +36,8 @@ _log = get_logger("meshfold.mesh")
 
 #: Seconds to wait for a node that has the commits which the broker has lost.
 REPAIR_S: Final = 15.0
+#: The highest number of a lost commit. A node can claim any, and later ones must fit into 63 bits.
+SKIPPED_MAX: Final = 2**62
 #: A lease lasts at least this multiple of the time by which large messages can delay a renewal.
 LEASE_DELAYS: Final = 4
 #: After a lease was lost because commits saturated a slow connection, the next lease is this multiple of the
@@ -273,7 +275,7 @@ class FailoverSupervisor(TaskSupervisor):
         if memory.number > state.number:
             state.fill_gap(memory)
             changelog.request_snapshot()
-        highest = max(reported, state.unreachable, changelog.mark)
+        highest = min(max(reported, state.unreachable, changelog.mark), SKIPPED_MAX)
         if lost := commits_between(state.number, highest):
             self._discard_commits(lost)
             state.number = highest

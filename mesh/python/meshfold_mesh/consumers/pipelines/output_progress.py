@@ -7,6 +7,7 @@ Invariants:
 - Each run begins with a report of all origins, so what has not been reported needs no checkpoint.
 - The longer an output has had no results, the rarer its reports are. So an alarm that stays silent costs as
   little as a quiet producer.
+- If a retired node could sign reports in the task's name, each run withdraws all earlier ones once.
 """
 
 from __future__ import annotations
@@ -37,6 +38,9 @@ __all__ = ("ANNOUNCER", "OutputProgress", "report_batch")
 
 #: The label of the operator that collects the progress of an output. Its name begins with this, too.
 ANNOUNCER: Final = "announcer"
+#: Seconds from the start of a run until it withdraws the earlier reports. By then a retired node has stored
+#: its last one, even if the clocks differ.
+RESET_S: Final = 3
 
 
 def report_batch(route: Route[Any], content: bytes) -> OutputBatch:
@@ -67,6 +71,8 @@ class _Output:
         self.reported_ns = -math.inf
         #: that of its last result, or of the start of this run
         self.result_ns = now_ns(graph)
+        #: that at which it withdraws the earlier reports
+        self.reset_ns = math.inf
         self._retention = ShareOptions.of(route).retention
 
     @property
@@ -103,6 +109,11 @@ class OutputProgress:
         """Record that a partition has read all input. Readers wait for its report, even an empty one."""
         self._is_awaited = bool(self._siblings)
 
+    def plan_reset(self) -> None:
+        """Withdraw what earlier reports have stated, unless it is a part of this run's state."""
+        for output in self._outputs:
+            output.reset_ns = now_ns(self._graph) + RESET_S * 10**9
+
     def set_rebuilt_since(self, since_ns: Mapping[str, int | None]) -> None:
         """Report the next gaps of a rebuilt state only for these outputs, by address, each from a time on."""
         for output in self._outputs:
@@ -111,9 +122,10 @@ class OutputProgress:
     def _due_s(self, output: _Output) -> float:
         interval_ns = progress_interval(self._graph, output.announcer)
         if interval_ns is None:
-            return 0.0 if self._is_awaited and output.reported_ns == -math.inf else math.inf
-        pause_ns = interval_ns and max(interval_ns, output.pause_ns)
-        return max(0.0, output.reported_ns + pause_ns - now_ns(self._graph)) / 1e9
+            due_ns = -math.inf if self._is_awaited and output.reported_ns == -math.inf else math.inf
+        else:
+            due_ns = output.reported_ns + (interval_ns and max(interval_ns, output.pause_ns))
+        return max(0.0, min(due_ns, output.reset_ns) - now_ns(self._graph)) / 1e9
 
     @property
     def checkpoint_s(self) -> float:
@@ -130,7 +142,9 @@ class OutputProgress:
                 output.result_ns = now_ns(self._graph)
             if self._due_s(output) <= 0:
                 output.reported_ns = now_ns(self._graph)
-                first, last = take_progress(self._graph, output.announcer, self._siblings)
+                if resets := output.reset_ns <= output.reported_ns:
+                    output.reset_ns = math.inf
+                first, last = take_progress(self._graph, output.announcer, self._siblings, resets)
                 before += (report_batch(output.route, content) for content in first)
                 after += (report_batch(output.route, content) for content in last)
         return [*before, *results, *after]

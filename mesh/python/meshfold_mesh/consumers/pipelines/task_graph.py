@@ -161,6 +161,9 @@ class TaskGraph:
                 producer_id.group,
             )
         )
+        # While it replays, readers still have to wait for the origins of its earlier state.
+        if checkpoints.has_retired_runners and rewind is None and self.task.progress is not None:
+            self.task.progress.plan_reset()
         self._prepare_replay()
         self._clock.flows = self.task.has_workers
         if saved:

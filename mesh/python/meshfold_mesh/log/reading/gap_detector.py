@@ -120,13 +120,15 @@ class GapDetector:
         offset = self._offset
         name = batch.route.addr.tag + batch.producer
         before = offset.producers.get(name, _UNKNOWN)
+        member = b"" if writer else batch.seed[8:] + batch.sender
         previous = batch.incarnation, batch.first_seq - 1
         if position is not None and position.incarnation:
             previous = position.incarnation, position.seq
         if not batch.count and (position is None or batch.hlc <= before.hlc):
             # It states no position, or is a repetition.
-            if before is _UNKNOWN and self.reads_progress:
-                offset.set_producer(name, ProducerState(writer, name=signer))
+            if self.reads_progress and (before is _UNKNOWN or before.member != member):
+                known = ProducerState(writer, name=signer) if before is _UNKNOWN else before
+                offset.set_producer(name, replace(known, member=member))
             return batch
         gaps = before.gaps
         is_late = False
@@ -140,7 +142,7 @@ class GapDetector:
                 del offset.producers[name]
             return batch
         if is_late:
-            after = replace(before, gaps=gaps, missing=missing)
+            after = replace(before, gaps=gaps, missing=missing, member=member)
         else:
             last = (batch.incarnation, batch.last_seq) if batch.count else previous
             events = 0 if position is None else position.earlier_events + previous[1]
@@ -163,6 +165,7 @@ class GapDetector:
                 is_counted=True,
                 missing=missing,
                 home_ns=batch.home_ns,
+                member=member,
             )
         offset.set_producer(name, after)
         return replace(batch, states=(before, after))
@@ -304,9 +307,17 @@ class GapDetector:
     def retirement(self, batch: Batch, content: bytes) -> Batch:
         """Return a report that ends the producers of the writers that the voters have named.
 
+        A producer of a consumer with failover ends with its last signer if it belongs to none of the tasks.
+
         :raises FrameRejected: if the content is malformed
         """
-        times_ns = RETIREMENTS.decode_untrusted(content).times_ns
+        retirements = RETIREMENTS.decode_untrusted(content)
+        times_ns = retirements.times_ns
+        tasks = {group: set(producers) for group, producers in retirements.continued.items()}
+
+        def is_abandoned(producer: bytes, group: bytes, signer: bytes) -> bool:
+            return signer in times_ns and group in tasks and producer not in tasks[group]
+
         tag = batch.route.addr.tag
         own = self.predecessors
         continued = own.tags if own and batch.stored_ns < own.replaced_ms * 10**6 + CONTINUE_NS else ()
@@ -318,6 +329,9 @@ class GapDetector:
                     self._offset.set_producer(name, replace(state, retired_ns=time_ns))
                 else:
                     reports.append((name[8:], _retired(state, time_ns)))
+            elif name[:8] == tag and is_abandoned(name[8:], state.member[:8], state.member[8:]):
+                # Another node could have continued it until now.
+                reports.append((name[8:], _retired(state, batch.stored_ns)))
         if time_ns := self._route_retired_ns(tag, {producer for producer, _ in reports}, times_ns):
             reports.append((ANY_PRODUCER, Report().retired(time_ns).encode()))
         return replace(batch, meta=b"", reports=tuple(reports))
@@ -334,7 +348,8 @@ class GapDetector:
         names = {states[producer].name for producer in retired}
         for producer, state in states.items():
             is_predecessor = state.name in names and 0 < state.stored_ns <= time_ns and not state.retired_ns
-            if state.name and producer not in retired and not is_predecessor:
+            # Another node may continue the producer of a group.
+            if state.name and producer not in retired and not (is_predecessor and state.writer):
                 return 0
         return time_ns
 

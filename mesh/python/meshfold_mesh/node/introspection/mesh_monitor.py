@@ -106,8 +106,9 @@ class MeshMonitor:
         rows = _rows_of([task for task in tasks if task.failover or task.node not in offline], reports)
         problems = findings(reports, silent, [voter.name for voter in self._trust.voters])
         running = [task for task, row in rows if row]
+        declared = {name for report in reports.values() for name in report.declares}
         problems += consumer_findings(
-            running, [task for task, row in rows if not row], self._me.clock.now_ms()
+            running, [task for task, row in rows if not row], declared, self._me.clock.now_ms()
         )
         problems += await store.losses.problems()
         lags = [await self._lag(store, task, row) for task, row in rows]

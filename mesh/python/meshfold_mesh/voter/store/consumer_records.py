@@ -21,6 +21,8 @@ from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.consumers.options import PARTITIONS_MAX
+from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.log.entry import ProducerId
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.authorization import administers
@@ -173,7 +175,10 @@ class ConsumerRecords:
         name = TaskName(query.name, query.task)
         consumer_pattern(name.consumer)
         progress = TASK_PROGRESS.decode_untrusted(query.progress, "format")
-        self._request_work.add(sender, INPUT_WORK * len(progress.inputs))
+        self._request_work.add(sender, INPUT_WORK * (len(progress.inputs) + len(progress.ordered_inputs)))
+        for route in progress.ordered_inputs:
+            # The rewinds of other consumers parse them.
+            Address.parse(route)
         inputs = [
             msgspec.structs.replace(count, route=Address.parse(count.route).text) for count in progress.inputs
         ]
@@ -224,6 +229,8 @@ class ConsumerRecords:
             with self._quotas.reserved((f"consumer/{key}", value)):
                 await self._log.put(TASKS + key, value)
         async with self._changing_commands:
+            if record.token:
+                await self._remove_invented(record)
             command = self._command(key)
             if command is not None and command.id == record.progress.command.id:
                 await self._log.delete(COMMANDS + key)
@@ -237,6 +244,25 @@ class ConsumerRecords:
             command = msgspec.structs.replace(command, end_ns=time.time_ns(), expired_ns=expired_ns)
         is_superseded = command is None and self._is_superseded(record)
         return PendingCommand(command, supersessions=supersessions, is_superseded=is_superseded)
+
+    def _is_retired(self, record: TaskRecord) -> bool:
+        """Return whether the node that has last reported a task is retired."""
+        members = self._trust.directory.recorded
+        tag = bytes.fromhex(record.node_id)
+        if members is None or tag in self._trust.known_voters.by_tag:
+            return False
+        # A retired member may have been removed since.
+        return (node := members.by_tag(tag)) is None or self._trust.is_retired(node)
+
+    async def _remove_invented(self, running: TaskRecord) -> None:
+        """Remove the tasks that retired nodes have registered, and that a running version does not have."""
+        tasks = {running.task, *task_names(min(running.progress.partitions, PARTITIONS_MAX))}
+        prefix = task_key(running.name, "", "")
+        for key, saved in self._log.state.snapshot(TASKS + prefix).items():
+            if key.removeprefix(TASKS + prefix) not in tasks and self._is_retired(
+                other := TASK_RECORD.decode(saved.value)
+            ):
+                await self._remove(key.removeprefix(TASKS), other, running.token)
 
     def _has_newest_lease(self, record: TaskRecord) -> bool:
         """Return whether the election of a task has issued no later token. A higher one is then forged."""
@@ -340,6 +366,8 @@ class ConsumerRecords:
                 any(map(self._is_recomputing, tasks))
                 or (
                     command.follows_upstream
+                    # Only a task with failover can apply its command on another node.
+                    and (tasks[0].token or not self._is_retired(tasks[0]))
                     and any(not other.is_forward for other in self._commands_of(topology, consumer))
                 )
             )
@@ -502,6 +530,7 @@ class ConsumerRecords:
             command=self._command(key),
             stored=stored,
             may_fail_over=self._may_fail_over(record),
+            is_retired=self._is_retired(record),
         )
 
     def _may_fail_over(self, record: TaskRecord) -> bool:

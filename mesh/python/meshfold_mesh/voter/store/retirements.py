@@ -3,6 +3,9 @@
 The entry follows all events of the writer, so every reader, replay and link sees it at the same place. It is
 repeated at intervals that double: a route without other writers has no other source of the time of storage,
 by which its last windows close, and a reader may have lagged beyond the retention.
+
+The tasks of a consumer with failover outlast their nodes, so the entry names them. It is stored again when
+one of them is removed.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.log.entry import RETIREMENT_SEQ
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.producer_groups import GROUPS_MAX, consumer_group
 from meshfold_mesh.protocol.retirements import RETIRED_MAX, RETIREMENTS, WHOLE_SITE, Retirements
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
@@ -53,7 +57,16 @@ class RetirementWriter:
         self._checked: object = None
         #: by address: when the next entry may be due
         self._due_ms: dict[str, int] = {}
+        #: by consumer and address, if a retired node could run it: the producers of its tasks
+        self._continued: dict[str, dict[str, list[bytes]]] = {}
+        #: the consumers among those whose records have changed since
+        self._changed: dict[str, None] = {}
         catalog.observe_sites(self._check_again)
+        catalog.observe_consumers(self._record_change)
+
+    def _record_change(self, consumer: str) -> None:
+        if consumer in self._continued:
+            self._changed[consumer] = None
 
     def _check_again(self) -> None:
         self._checked = None
@@ -65,6 +78,8 @@ class RetirementWriter:
         ):
             self._checked = current
             await self._find_retired(ledger)
+        while self._changed:
+            self._find_removed_tasks(ledger, self._changed.popitem()[0])
         now_ms = self._me.clock.now_ms()
         for address in [address for address, due_ms in self._due_ms.items() if due_ms <= now_ms][:ROUTES_MAX]:
             if address in ledger.routes and (due_ms := await self._store(ledger, address, now_ms)) < _NEVER:
@@ -89,18 +104,55 @@ class RetirementWriter:
                             self._revocations.revoked_ms(identity.node_pub) or self._me.clock.now_ms()
                         )
                         usage.retired.setdefault(identity.tag, (retired_ms, 0))
+                        for consumer in self._consumers(address, identity.tag):
+                            known = self._continued.setdefault(consumer, {})
+                            known.setdefault(address, self._catalog.failover_producers(consumer, parsed))
             if usage.retired:
                 self._due_ms[address] = 0
             await asyncio.sleep(0)
 
+    def _consumers(self, address: str, writer: bytes) -> list[str]:
+        """Return the consumers in whose names a writer could store events."""
+        record = self._catalog.groups(address, writer)
+        return [joined.consumer for joined in (record.memberships if record else ()) if joined.consumer]
+
+    def _find_removed_tasks(self, ledger: Ledger, consumer: str) -> None:
+        known = self._continued[consumer]
+        for address, before in list(known.items()):
+            if address not in ledger.routes:
+                del known[address]
+                continue
+            known[address] = self._catalog.failover_producers(consumer, Address.parse(address))
+            if not set(before) <= set(known[address]):
+                retired = ledger.usage(address).retired
+                tags = [tag for tag in retired if consumer in self._consumers(address, tag)]
+                retired |= {tag: (retired[tag][0], 0) for tag in tags}
+                self._due_ms[address] = 0
+
+    def _content(self, address: str, times_ms: dict[bytes, int]) -> Retirements:
+        """Return an entry for as many of these writers as fit."""
+        times_ns: dict[bytes, int] = {}
+        consumers: dict[str, None] = {}
+        for tag, time_ms in list(times_ms.items())[:RETIRED_MAX]:
+            if len(joined := consumers | dict.fromkeys(self._consumers(address, tag))) > GROUPS_MAX:
+                break
+            times_ns[tag] = time_ms * 10**6
+            consumers = joined
+        parsed = Address.parse(address)
+        continued = {
+            consumer_group(self._me.mesh_fingerprint, name): self._catalog.failover_producers(name, parsed)
+            for name in consumers
+        }
+        return Retirements(times_ns, continued)
+
     async def _store(self, ledger: Ledger, address: str, now_ms: int) -> int:
         """Store an entry for the writers that are due. Return when the next one is."""
         retired = ledger.usage(address).retired
-        if tags := [tag for tag, due_ms in _schedule(retired).items() if due_ms <= now_ms][:RETIRED_MAX]:
-            content = RETIREMENTS.encode(Retirements({tag: retired[tag][0] * 10**6 for tag in tags}))
-            await self._entries.store(ledger, address, RETIREMENT_SEQ, content)
+        if due := {tag: retired[tag][0] for tag, due_ms in _schedule(retired).items() if due_ms <= now_ms}:
+            content = self._content(address, due)
+            await self._entries.store(ledger, address, RETIREMENT_SEQ, RETIREMENTS.encode(content))
             # The usage is saved when the entry has been counted.
-            retired |= {tag: (retired[tag][0], now_ms) for tag in tags}
+            retired |= {tag: (retired[tag][0], now_ms) for tag in content.times_ns}
         return min(_schedule(retired).values(), default=_NEVER)
 
 

@@ -27,7 +27,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
-from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
+from meshfold_mesh.protocol.consumers import OUTPUTS_MAX, ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.link_table import for_site
 from meshfold_mesh.protocol.producer_groups import consumer_group_name
 from meshfold_mesh.protocol.purge import Tombstone
@@ -282,6 +282,21 @@ class StoreCatalog:
 
         self._log.state.observe(f"{PREFIX}consumer/", update)
         return producers
+
+    def failover_producers(self, consumer: str, address: Address) -> list[bytes]:
+        """The producers of the tasks of a consumer with failover that may write a route."""
+        tasks = self._all(f"consumer/{task_key(consumer, '', '')}", TASK_RECORD).values()
+        return [
+            task.producer
+            for task in tasks
+            if not task.is_removed
+            and (address.tag in task.progress.outputs or len(task.progress.outputs) == OUTPUTS_MAX)
+        ]
+
+    def observe_consumers(self, on_change: Callable[[str], None]) -> None:
+        """Call a function with the name of a consumer whenever the record of one of its tasks changes."""
+        prefix = f"{PREFIX}consumer/"
+        self._log.state.observe(prefix, lambda key, *_: on_change(key.removeprefix(prefix).partition(" ")[0]))
 
     def observe_sites(self, on_change: Callable[[], None]) -> None:
         """Call a function whenever the record of a linked site changes."""
