@@ -12,7 +12,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 import meshfold as mf
-from mesh.tests.support.forgery import flood_of_gaps, store_reports_as
+from mesh.tests.support.forgery import flood_of_gaps, store_reports_as, task_id
 from mesh.tests.support.node_parts import parts_of, services_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.testing import SimulatedMesh
@@ -23,9 +23,20 @@ from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_mesh.log import entry
 from meshfold_mesh.log.entry import EntryHeader, ProducerId, Sections
 from meshfold_mesh.log.position import ProducerPosition
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.introduced import introduce
 from meshfold_mesh.protocol.call import Call
-from meshfold_mesh.protocol.consumers import CONSUMER_COMMAND, ConsumerName, SubmitCommand
+from meshfold_mesh.protocol.consumers import (
+    CONSUMER_COMMAND,
+    CONSUMER_LIST,
+    CONSUMER_REGISTER,
+    TASK_PROGRESS,
+    ConsumerName,
+    ListTasks,
+    RegisterTask,
+    SubmitCommand,
+)
+from meshfold_mesh.protocol.producer_groups import DURABLE_JOIN_GROUP, JoinGroup
 from meshfold_mesh.protocol.retirements import RETIREMENTS
 from meshfold_mesh.protocol.route_statements import ROUTE_STATEMENT
 from meshfold_mesh.sites.link import SiteLink
@@ -34,7 +45,19 @@ from meshfold_native import set_batch_origins
 from meshfold_security import Sealer
 from meshfold_testing.invariants import InvariantChecker
 from meshfold_testing.machine.scheduler import current
-from testing.tests.attack.plant import CENTRE, CONSUMERS, LEVEL, LINE, LITRES, METERS, PULSE, SHIP, THIEF
+from testing.tests.attack.plant import (
+    CENTRE,
+    CONSUMERS,
+    LEVEL,
+    LINE,
+    LITRES,
+    METERS,
+    PULSE,
+    RELAY,
+    SHARED_LINE,
+    SHIP,
+    THIEF,
+)
 from testing.tests.attack.records import Records, drawn_time_ns, encode
 from testing.tests.attack.reports import Reports, kinds_of_news
 from testing.tests.life.neighbours.hostile_requests import declared_calls
@@ -59,8 +82,9 @@ VOTER_RECORDS: Final[tuple[tuple[VersionedCodec[Any], int], ...]] = (
     (ROUTE_STATEMENT, entry.STATEMENT_SEQ),
     (RETIREMENTS, entry.RETIREMENT_SEQ),
 )
-#: It is in no fleet, because the origins of a consumer with failover do not end with one of its nodes.
-OWN_OUTPUT: Final = mf.route(f"{THIEF}/own/output", int, retention="30d")
+#: The output of each consumer with failover that a runner may run, and names of real and invented tasks.
+OUTPUTS: Final = {LINE: LITRES.of(THIEF), SHARED_LINE: LITRES.of(RELAY)}
+TASKS: Final = ("main", "main", "0", "other")
 OWN_INPUT: Final = mf.route(f"{THIEF}/own/input", int, retention="30d")
 
 
@@ -138,7 +162,9 @@ class Attacker:
 
             @node.pipeline(LINE, failover=True)
             def count(graph: mf.Graph) -> None:
-                graph.pipe(OWN_INPUT).window(width="2s", aggregate=mf.count()).into(OWN_OUTPUT)
+                graph.pipe(OWN_INPUT).window(width="2s", aggregate=mf.count()).into(OUTPUTS[LINE])
+
+            await node.publish(OUTPUTS[SHARED_LINE], 1)
 
         while not stop.is_set():
             for route in (OWN_INPUT, LITRES.of(THIEF), LEVEL.of(THIEF), PULSE.of(THIEF)):
@@ -163,6 +189,8 @@ class Attacker:
                     own.launch(THIEF)
             else:
                 steps: list[Awaitable[None]] = [node._reply(self._store_frames(node))]
+                if self._kind == "runner":
+                    steps += (node._reply(self._act_as_task(node, consumer)) for consumer in OUTPUTS)
                 if self._kind == "site":
                     steps.append(self._act_as_site(own))
                 else:
@@ -178,7 +206,7 @@ class Attacker:
         add = self._records.add
         for name in (CENTRE, *METERS, *CONSUMERS, "main", "hub", "all", ""):
             add("", name)
-        for name in (THIEF, LINE):
+        for name in (THIEF, LINE, SHARED_LINE) if self._kind == "runner" else (THIEF, LINE):
             add("", name, is_own=True)
         for owner in (*METERS, THIEF):
             for route in (LITRES, LEVEL, PULSE):
@@ -309,7 +337,33 @@ class Attacker:
                 batch = Sections(dice.choice(REPORT_KINDS), 0, content, b"")
                 await self._try(codec.name, self._store(node, route, batch, entry.PROGRESS_SCHEMA))
 
-    async def _store(self, node: mf.Node, route: mf.Route[int], batch: Sections, schema_id: bytes) -> None:
+    async def _act_as_task(self, node: mf.Node, consumer: str) -> None:
+        """Register a task of a consumer with failover, and store reports and events as its tasks."""
+        dice, route = self._dice, OUTPUTS[consumer]
+
+        async def register() -> None:
+            for real in (await node.admin.query(CONSUMER_LIST, ListTasks(consumer))).tasks[:1]:
+                progress, token = TASK_PROGRESS.encode(real.progress), dice.choice((1, 2**30))
+                request = RegisterTask(consumer, dice.choice(TASKS), real.kind, token, progress)
+                await node.admin.query(CONSUMER_REGISTER, request)
+
+        await self._try("task", register())
+        await self._try("task", node.admin.query(DURABLE_JOIN_GROUP, JoinGroup(route.address, consumer)))
+        for kind in dice.sample(kinds_of_news(), len(kinds_of_news())):
+            task = task_id(node, TaskName(consumer, dice.choice(TASKS))).with_incarnation(dice.randbytes(8))
+            report = Sections(1, 0, self._reports.draw([kind]), b"")
+            await self._try(kind, self._store(node, route, report, entry.PROGRESS_SCHEMA, task))
+            if dice.random() < 0.25:
+                await self._try("task", self._store(node, route, self._events(route), route.schema.id, task))
+
+    async def _store(
+        self,
+        node: mf.Node,
+        route: mf.Route[int],
+        batch: Sections,
+        schema_id: bytes,
+        task: ProducerId | None = None,
+    ) -> None:
         dice, log = self._dice, parts_of(node).store.routes.log
         tags = [tag for tag in self._records.known(bytes) if len(tag) == 8]
         producer_id = ProducerId(dice.choice(tags), dice.choice((*tags, dice.randbytes(8))))
@@ -317,7 +371,7 @@ class Attacker:
         position = ProducerPosition(drawn_time_ns(dice), dice.choice(tags), number, dice.choice((0, number)))
         header = EntryHeader(
             dice.choice((0, 0, 0, number)),
-            dice.choice((None, producer_id, producer_id._replace(group=dice.choice((b"", *tags))))),
+            task or dice.choice((None, producer_id, producer_id._replace(group=dice.choice((b"", *tags))))),
             dice.choice((b"", b"", mf.Schema.str().description)),
             dice.choice((None, position)),
         )

@@ -12,6 +12,7 @@ import meshfold as mf
 from mesh.tests.support.node_parts import control_of
 from meshfold.testing import SimulatedMesh
 from meshfold_core.concurrency.tasks import first_of
+from meshfold_mesh.protocol.consumers import CONSUMER_LIST, ListTasks
 
 CENTRE: Final = "centre"
 METERS: Final = ("meter-1", "meter-2")
@@ -19,6 +20,9 @@ METERS: Final = ("meter-1", "meter-2")
 THIEF: Final = "thief"
 LINE: Final = f"{THIEF}-line"
 SHIP: Final = "ship"
+#: An honest node, and its consumer, which the attacker may run as well if it is a runner.
+RELAY: Final = "relay"
+SHARED_LINE: Final = f"{THIEF}-relay"
 #: The site of the meters if the attacker is another site.
 FIELD: Final = "field"
 CONSUMERS: Final = ("own-sums", "shared-totals", "running-sums", "recorder")
@@ -39,7 +43,10 @@ runs = ["running-sums"]
 [roles.meter]
 calls = ["centre/sums/double"]
 [roles.line]
-runs = ["{LINE}"]
+reads = ["meter-1/flow/>"]
+publishes = ["{RELAY}/flow/litres"]
+runs = ["{LINE}", "{SHARED_LINE}"]
+reads_since = 2020-01-01
 [nodes]
 centre = ["{CENTRE}"]
 meter = ["meter-*"]
@@ -47,6 +54,10 @@ meter = ["meter-*"]
 
 #: By what was observed.
 Results = dict[str, Any]
+
+
+async def relay(node: mf.Node, stop: asyncio.Event) -> None:
+    node.pipe(LITRES.of(METERS[0])).into(LITRES.of(RELAY), name=SHARED_LINE, failover=True)
 
 
 class Plant:
@@ -154,6 +165,20 @@ class Plant:
 
     def _window(self, event: mf.Event[int]) -> int:
         return (event.time - self._start_ns) // (WIDTH_S * 10**9) * WIDTH_S
+
+    async def follow_status(self) -> None:
+        """Run the commands that `status` names for the consumers that the attacker could run."""
+        status = " ".join((await self.mesh.command("status", check=False)).out.split())
+        for command in (f"consumer unregister {LINE}", f"consumer seek {SHARED_LINE} --to first"):
+            if f"`meshfold {command}`" in status:
+                await self.mesh.command(f"{command} --yes")
+
+    async def rewound(self) -> list[str]:
+        """Return the centre's consumers that have applied a command."""
+        centre = self.mesh.node(CENTRE)
+        assert centre is not None, "the centre has ended"
+        tasks = (await centre.admin.query(CONSUMER_LIST, ListTasks())).tasks
+        return [task.name for task in tasks if task.node == CENTRE and task.progress.command.id]
 
     def records(self, attacker: list[str]) -> list[str]:
         """Return the keys in the control log that name an honest object, and not the attacker."""

@@ -13,13 +13,16 @@ from testing.tests.attack.plant import (
     CENTRE,
     FIELD,
     METERS,
+    RELAY,
     RULES,
+    SHARED_LINE,
     SHIP,
     SUMS,
     THIEF,
     WIDTH_S,
     Plant,
     Results,
+    relay,
 )
 
 COMMAND: Final = "python -m testing.tests.attack"
@@ -43,6 +46,7 @@ def run(sender: str, seed: int, *, attacks: bool = True) -> Outcome:
 
     async def scenario(mesh: SimulatedMesh) -> Results:
         mesh.allow_failures(rf"\A({THIEF}|[\w-]+\.{SHIP}):")
+        mesh.allow_failures(rf"\A{RELAY}: .*{SHARED_LINE}")
         # The sums of the attacker's own keys.
         mesh.allow_failures("has raised an integer beyond 64 bits")
         own = field = mesh
@@ -51,6 +55,8 @@ def run(sender: str, seed: int, *, attacks: bool = True) -> Outcome:
             await mesh.link(field, own, routes=["centre/flow/sums"], back=["*/flow/litres", "*/tank/level"])
         plant = Plant(mesh, field)
         await plant.start()
+        if sender == "runner":
+            await mesh.start((RELAY, relay))
         await own.start((THIEF, attacker.app))
         victims = [mesh.node("hub"), mesh.node(CENTRE), *map(field.node, METERS)]
         names = [THIEF, SHIP, *(node.id for node in [own.node(THIEF)] if node)]
@@ -66,16 +72,22 @@ def run(sender: str, seed: int, *, attacks: bool = True) -> Outcome:
         for name in (THIEF, "link-1", "hub") if sender == "site" else (THIEF,):
             own.kill(name)
         await plant.restart()
+        if sender == "runner":
+            await mesh.restart(RELAY)
+            await plant.wait_until(RESUME_S - 1)
+            await plant.follow_status()
         await plant.measure(RESUME_S, END_S)
         await plant.wait_until(END_S + 1)
         results = await plant.results(RESUME_S, END_S - WIDTH_S)
         results["records of the voters"] = plant.records(names)
-        await mesh.command(f"consumer seek own-sums --node {CENTRE} --to first --yes")
+        first = SHARED_LINE if sender == "runner" else f"own-sums --node {CENTRE}"
+        await mesh.command(f"consumer seek {first} --to first --yes")
         await mesh.advance(8)
+        results["rewound consumers"] = await plant.rewound()
         rewound = await plant.results(RESUME_S, END_S - WIDTH_S)
         return results | {"sums after a rewind": rewound[SUMS.text]}
 
-    rules = RULES + (f'line = ["{THIEF}"]\n' if sender == "runner" else "")
+    rules = RULES + (f'line = ["{THIEF}", "{RELAY}"]\n' if sender == "runner" else "")
     with attacker.installed():
         return Outcome(simulate(scenario, seed=seed, rules=rules), attacker.sent)
 
