@@ -13,6 +13,7 @@ import meshfold as mf
 from mesh.tests.support.forgery import store_reports_as, task_id
 from meshfold.core.errors import MeshfoldError
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.log import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_LIST,
@@ -134,9 +135,22 @@ async def invent_registered_task(thief: mf.Node) -> None:
     await register(thief, "9")
 
 
+async def invent_token(thief: mf.Node) -> None:
+    group = (await thief.admin.query(DURABLE_JOIN_GROUP, JoinGroup(BILL.address))).group
+    report = Report().clock(time.time_ns(), 0).encode()
+    await store_reports_as(thief, BILL, {ProducerId.named("token", group=group): report})
+
+
 @pytest.mark.parametrize(
     "attack",
-    [expect_invented_producer, report_future_gaps, stall_origins, invent_task, invent_registered_task],
+    [
+        expect_invented_producer,
+        report_future_gaps,
+        stall_origins,
+        invent_task,
+        invent_registered_task,
+        invent_token,
+    ],
 )
 async def test_forged_reports_end_with_the_retirement(simulated_mesh: SimulatedMesh, attack: Any) -> None:
     mesh = simulated_mesh
@@ -168,6 +182,20 @@ async def test_results_wait_for_the_successor_of_a_retired_node_and_for_its_offl
     outage.end()
     await mesh.advance(15)
     assert await totals(mesh, without_truck_ns) == [(3, False)] * 2
+
+
+async def test_many_invented_tasks_end_without_the_real_one(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await mesh.start("meter", "shop", ("worker-1", worker), ("office", office))
+    await publish(mesh, "meter", windows=1)
+    for task in range(12):
+        await state(running(mesh, "worker-1"), str(task), Report().clock(time.time_ns(), 0).encode())
+    await retire(mesh, "worker-1")
+    start_ns = await publish(mesh, "meter", "shop")
+    assert await totals(mesh, start_ns) == []
+    await mesh.start(("worker-2", worker))
+    await mesh.advance(10)
+    assert await totals(mesh, start_ns) == [(2, False)] * 2
 
 
 async def test_unregistering_a_consumer_without_nodes_ends_its_origins(simulated_mesh: SimulatedMesh) -> None:

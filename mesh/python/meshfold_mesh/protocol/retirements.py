@@ -26,7 +26,8 @@ class Retirements(msgspec.Struct, array_like=True):
     #: in ns since 1970, by tag
     times_ns: Annotated[dict[bytes, Int64], msgspec.Meta(max_length=RETIRED_MAX)]
     #: By the id of each group in which they could run a consumer: the producers of its tasks that write the
-    #: route. Other nodes can continue these, so they do not end.
+    #: route. Other nodes can continue these, so they do not end. A group that writes for tokens is listed,
+    #: without producers, if it has no other member on the route.
     continued: Annotated[dict[bytes, list[bytes]], msgspec.Meta(max_length=GROUPS_MAX)] = {}
 
 

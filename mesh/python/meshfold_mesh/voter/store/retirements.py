@@ -11,13 +11,14 @@ one of them is removed.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Container
 from typing import Final
 
 from meshfold_core.model.address import Address
 from meshfold_mesh.log.entry import RETIREMENT_SEQ
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.producer_groups import GROUPS_MAX, consumer_group
+from meshfold_mesh.protocol.producer_groups import GROUPS_MAX, group_id
 from meshfold_mesh.protocol.retirements import RETIRED_MAX, RETIREMENTS, WHOLE_SITE, Retirements
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
@@ -104,17 +105,17 @@ class RetirementWriter:
                             self._revocations.revoked_ms(identity.node_pub) or self._me.clock.now_ms()
                         )
                         usage.retired.setdefault(identity.tag, (retired_ms, 0))
-                        for consumer in self._consumers(address, identity.tag):
+                        for consumer in filter(None, self._groups(address, identity.tag).values()):
                             known = self._continued.setdefault(consumer, {})
                             known.setdefault(address, self._catalog.failover_producers(consumer, parsed))
             if usage.retired:
                 self._due_ms[address] = 0
             await asyncio.sleep(0)
 
-    def _consumers(self, address: str, writer: bytes) -> list[str]:
-        """Return the consumers in whose names a writer could store events."""
+    def _groups(self, address: str, writer: bytes) -> dict[bytes, str]:
+        """Return `GroupMembership.consumer` of each group that a writer has joined."""
         record = self._catalog.groups(address, writer)
-        return [joined.consumer for joined in (record.memberships if record else ()) if joined.consumer]
+        return {joined.group: joined.consumer for joined in (record.memberships if record else ())}
 
     def _find_removed_tasks(self, ledger: Ledger, consumer: str) -> None:
         known = self._continued[consumer]
@@ -125,23 +126,28 @@ class RetirementWriter:
             known[address] = self._catalog.failover_producers(consumer, Address.parse(address))
             if not set(before) <= set(known[address]):
                 retired = ledger.usage(address).retired
-                tags = [tag for tag in retired if consumer in self._consumers(address, tag)]
+                tags = [tag for tag in retired if consumer in self._groups(address, tag).values()]
                 retired |= {tag: (retired[tag][0], 0) for tag in tags}
                 self._due_ms[address] = 0
 
-    def _content(self, address: str, times_ms: dict[bytes, int]) -> Retirements:
+    def _content(self, address: str, times_ms: dict[bytes, int], retired: Container[bytes]) -> Retirements:
         """Return an entry for as many of these writers as fit."""
         times_ns: dict[bytes, int] = {}
-        consumers: dict[str, None] = {}
+        groups: dict[bytes, str] = {}
         for tag, time_ms in list(times_ms.items())[:RETIRED_MAX]:
-            if len(joined := consumers | dict.fromkeys(self._consumers(address, tag))) > GROUPS_MAX:
+            if len(joined := groups | self._groups(address, tag)) > GROUPS_MAX:
                 break
             times_ns[tag] = time_ms * 10**6
-            consumers = joined
+            groups = joined
+        others = map(bytes.fromhex, self._catalog.writers(address) if "" in groups.values() else ())
+        in_use = {group for tag in others if tag not in retired for group in self._groups(address, tag)}
         parsed = Address.parse(address)
         continued = {
-            consumer_group(self._me.mesh_fingerprint, name): self._catalog.failover_producers(name, parsed)
-            for name in consumers
+            group_id(self._me.mesh_fingerprint, group): self._catalog.failover_producers(name, parsed)
+            if name
+            else []
+            for group, name in groups.items()
+            if name or group not in in_use
         }
         return Retirements(times_ns, continued)
 
@@ -149,7 +155,7 @@ class RetirementWriter:
         """Store an entry for the writers that are due. Return when the next one is."""
         retired = ledger.usage(address).retired
         if due := {tag: retired[tag][0] for tag, due_ms in _schedule(retired).items() if due_ms <= now_ms}:
-            content = self._content(address, due)
+            content = self._content(address, due, retired)
             await self._entries.store(ledger, address, RETIREMENT_SEQ, RETIREMENTS.encode(content))
             # The usage is saved when the entry has been counted.
             retired |= {tag: (retired[tag][0], now_ms) for tag in content.times_ns}
