@@ -34,6 +34,7 @@ const STOPPED: u8 = 2;
 
 /// See the module.
 #[allow(missing_debug_implementations, reason = "its tables may be large")]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct Announcer {
     watermarks: Watermarks,
     /// The news of the present step.
