@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from typing import Any
+from unittest.mock import patch
 
+import msgspec
 import pytest
 from msgspec import structs
 
@@ -13,6 +15,8 @@ import meshfold as mf
 from mesh.tests.support.forgery import store_reports_as, task_id
 from meshfold.core.errors import MeshfoldError
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.consumers.failover.handover import Handover
+from meshfold_mesh.consumers.failover.roster import TaskReport
 from meshfold_mesh.log import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import (
@@ -22,6 +26,7 @@ from meshfold_mesh.protocol.consumers import (
     ListTasks,
     RegisterTask,
 )
+from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, CandidateReport
 from meshfold_mesh.protocol.producer_groups import DURABLE_JOIN_GROUP, JoinGroup
 from meshfold_native import Gap, Report, end_report
 
@@ -234,3 +239,18 @@ async def test_a_task_with_a_malformed_input_is_rejected(simulated_mesh: Simulat
     thief = await stolen_standby(simulated_mesh)
     with pytest.raises(MeshfoldError, match="is not a route"):
         await register(thief, "9", ordered_inputs=["main"])
+
+
+async def test_a_forged_candidate_does_not_make_a_worker_repeat_a_handover_without_a_pause(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    thief = await stolen_standby(mesh)
+    # It claims both to run another task, and to wait for a handover.
+    report = msgspec.msgpack.encode({"other": TaskReport(2**30, 0, False, {}, waits=True)})
+    with patch.object(Handover, "run", autospec=True, side_effect=Handover.run) as handover:
+        await thief.admin.query(CONSUMER_ROSTER, CandidateReport("billing", 3000, report))
+        await mesh.advance(3)
+    assert 1 <= handover.call_count <= 4
+    await retire(mesh, "worker-2")
+    assert await totals(mesh, await publish(mesh, "meter")) == [(1, False)] * 2

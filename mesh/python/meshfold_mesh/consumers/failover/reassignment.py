@@ -58,6 +58,8 @@ class Reassignment:
         self._since = 0.0
         self._job: asyncio.Task[object] | None = None
         self._has_leases = False
+        #: the earliest start of the next handover, which another candidate can demand at any time
+        self._next_s = 0.0
 
     @property
     def waits(self) -> bool:
@@ -143,6 +145,8 @@ class Reassignment:
 
     async def _reassign(self) -> None:
         scope = self._context.scope
+        if (pause_s := self._next_s - scope.loop.time()) > 0:
+            await asyncio.sleep(pause_s)
         try:
             await self._hand_over()
         except MeshfoldError as error:
@@ -152,6 +156,7 @@ class Reassignment:
             scope.report("assignment", f"the consumer {self._options.name} cannot run: {error}")
             await asyncio.sleep(RETRY_S)
         else:
+            self._next_s = scope.loop.time() + RETRY_S
             self._resume()
         finally:
             self._has_leases = False
