@@ -11,6 +11,8 @@ from random import Random
 from typing import Any, Final
 from unittest.mock import patch
 
+from msgspec import structs
+
 import meshfold as mf
 from mesh.tests.support.forgery import flood_of_gaps, store_reports_as, task_id
 from mesh.tests.support.node_parts import parts_of, services_of
@@ -244,6 +246,16 @@ class Attacker:
         for name in (ConsumerName(LINE), ConsumerName(THIEF, THIEF)):
             command = SubmitCommand(name, self._dice.randbytes(8).hex(), "seek_backward")
             await self._try("rewind", node.admin.query(CONSUMER_COMMAND, command))
+        if self._kind == "runner":
+            await self._try("rewind", self._report_rewind(node))
+
+    async def _report_rewind(self, node: mf.Node) -> None:
+        """Report that a pending rewind recomputes everything, and lie about each further field in turn."""
+        for real in (await node.admin.query(CONSUMER_LIST, ListTasks(LINE))).tasks[:1]:
+            progress = structs.replace(real.progress, recomputed_ns=0)
+            variants = [data for _ in range(4) for data in self._records.variants(TASK_PROGRESS, progress)]
+            requests = [RegisterTask(LINE, real.task, real.kind, 2**30, data) for data in variants]
+            await all_of(self._try("task", node.admin.query(CONSUMER_REGISTER, it)) for it in requests)
 
     async def _call(self, node: mf.Node, call: Call[Any, Any], victims: list[mf.Node]) -> None:
         request = self._records.draw(call.request_codec)

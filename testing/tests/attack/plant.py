@@ -52,6 +52,9 @@ centre = ["{CENTRE}"]
 meter = ["meter-*"]
 """
 
+#: The address of an honest party's route, as a level of a key in the control log.
+HONEST_ROUTE: Final = re.compile(rf"/read\.logical\.({CENTRE}|{'|'.join(METERS)})\.[\w.]+/")
+
 #: By what was observed.
 Results = dict[str, Any]
 
@@ -181,14 +184,14 @@ class Plant:
         return [task.name for task in tasks if task.node == CENTRE and task.progress.command.id]
 
     def records(self, attacker: list[str]) -> list[str]:
-        """Return the keys in the control log that name an honest object, and not the attacker."""
+        """Return the keys in the control log of honest routes, and of honest objects without the attacker."""
         hub = self.mesh.node("hub")
         assert hub is not None, "the voter has ended"
         keys = [
             re.sub("[0-9a-f]{8,}", "ID", key)
             for key in control_of(hub).log.state.values
             if any(name in key for name in (CENTRE, *METERS, *CONSUMERS))
-            and not any(name in key for name in attacker)
+            and (HONEST_ROUTE.search(key) or not any(name in key for name in attacker))
         ]
         return sorted(set(keys))
 

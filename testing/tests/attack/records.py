@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import re
 import time
@@ -82,6 +83,15 @@ class Records:
                 continue
         assert real is not None, f"no well-formed {codec.name} was drawn"
         return real
+
+    def variants(self, codec: VersionedCodec[Any], real: Any) -> Iterator[bytes]:
+        """Yield a real record with another value in one field, for each field. They are encoded."""
+        kind = _type_info(codec.shape)
+        assert isinstance(kind, types.StructType)
+        for field in kind.fields:
+            with contextlib.suppress(ValueError, TypeError, OverflowError):
+                value = self._new(field.type, field.name, 1)
+                yield encode(codec, msgspec.structs.replace(real, **{field.name: value}))
 
     def size(self, codec: VersionedCodec[Any]) -> int:
         """Return how many fields of a record and its nested ones the attacker has used."""
