@@ -29,6 +29,7 @@ mod host;
 mod incoming;
 mod job_table;
 mod keys;
+mod labels;
 mod lazy;
 mod lineage;
 mod mailbox;
@@ -135,6 +136,8 @@ mod meshfold_native {
     use crate::keys::{describe_key, hash_slot, split_key};
     #[pymodule_export]
     const HASH_SLOTS: usize = crate::keys::HASH_SLOTS;
+    #[pymodule_export]
+    use crate::labels::check_labels;
     #[pymodule_export]
     use crate::lazy::{PayloadPending, forwarded_reference, publish_reference, set_fetcher};
     #[pymodule_export]

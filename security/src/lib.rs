@@ -8,11 +8,13 @@
 #![forbid(unsafe_code)]
 
 mod frame;
+mod label;
 mod noise;
 mod section;
 mod sign;
 
 pub use frame::{Event, FrameError, HEADER_BYTES, Limits, RouteSeal, SIGNATURE_BYTES, Seat};
+pub use label::{Label, LabelRows};
 pub use noise::{Handshake, Session};
 pub use section::{SectionKey, TAG_BYTES};
 pub use sign::{SigningKey, VerifyingKey, sha256};
