@@ -651,6 +651,7 @@ async def test_a_damaged_store_is_noticed_and_refilled(
     if unread := "no reader" in damage:
         monkeypatch.setattr(scrubber, "EVERY_S", 0.2)
         monkeypatch.setattr(scrubber, "PAUSE_S", 0.2)
+        monkeypatch.setattr(scrubber, "FILTERS_MAX", 0)
     blobs = [os.urandom(20_000) for _ in range(3)]
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = edge.share(BLOBS)

@@ -1,8 +1,9 @@
-"""Expiry purges exact subjects, each range once, and does not delay the ledger."""
+"""Expiry and scrubbing make the broker read each message once, and do not delay the ledger."""
 
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -12,6 +13,10 @@ import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_core.errors import TransportTimeout
 from meshfold_mesh.log.client.jetstream import JetStream
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.store import DURABLE_STORE
+from meshfold_mesh.voter.store import scrubber
+from meshfold_testing.broker.store import Stream
 from meshfold_testing.programs import BrokerProgram
 
 DOORS = mf.route("edge/door/openings", int, retention="20s")
@@ -23,6 +28,8 @@ class Purges:
     def __init__(self) -> None:
         self.filters: list[str] = []
         self.is_failing = False
+        #: the filters of each consumer that reads only headers
+        self.header_reads: list[list[str]] = []
 
 
 @pytest.fixture
@@ -31,6 +38,8 @@ def purges(monkeypatch: pytest.MonkeyPatch) -> Purges:
     request: Callable[..., Awaitable[Any]] = JetStream.request
 
     async def observed(self: JetStream, subject: str, body: bytes, *more: Any, **options: Any) -> Any:
+        if ".CONSUMER.CREATE." in subject and (config := json.loads(body)["config"])["headers_only"]:
+            purges.header_reads.append(config.get("filter_subjects", []))
         if ".PURGE." in subject:
             purges.filters.append(json.loads(body)["filter"])
             if purges.is_failing:
@@ -41,10 +50,14 @@ def purges(monkeypatch: pytest.MonkeyPatch) -> Purges:
     return purges
 
 
-def stored_messages(mesh: SimulatedMesh) -> int:
+def stream_of(mesh: SimulatedMesh) -> Stream:
     broker = mesh._program("broker")
     assert isinstance(broker, BrokerProgram)
-    return sum(len(stream.records) for stream in broker.store.streams.values())
+    return max(broker.store.streams.values(), key=lambda stream: stream.last_seq)
+
+
+def stored_messages(mesh: SimulatedMesh) -> int:
+    return len(stream_of(mesh).records)
 
 
 async def test_all_subjects_expire_without_a_wildcard_and_a_new_leader_repeats_nothing(
@@ -85,3 +98,55 @@ async def test_a_failing_purge_delays_no_attestation_and_the_next_leader_complet
     purges.is_failing = False
     await mesh.restart("hub")
     await mesh.until(lambda: not stored_messages(mesh))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_table", [False, True])
+async def test_a_fleet_expires_without_a_filter_up_to_the_oldest_retained_message(
+    simulated_mesh: SimulatedMesh, purges: Purges, has_table: bool
+) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    meters = [mf.route(f"edge/meter-{number}/watts", int, retention="96s") for number in range(5)]
+    table = mf.route("edge/office/tariff", int, retention="7d")
+    for second in range(40):
+        if has_table and second == 10:
+            await edge.publish(table, 7, until="broker")
+        # The meters begin at different times, have different rates, and stop at different times.
+        for number, meter in enumerate(meters):
+            if number <= second < 40 - 5 * number and not second % (number + 1):
+                await edge.publish(meter, second, until="broker")
+        await mesh.advance(1)
+    await mesh.stop(edge)
+    stream = stream_of(mesh)
+    records = list(stream.records.values())
+    while any(b".meter-" in record.subject for record in stream.records.values()):
+        await mesh.advance(2)
+        now_ns = time.time_ns()
+        for record in records:
+            age_s = (now_ns - record.time_ns) / 1e9
+            if b".tariff." in record.subject or age_s < 96:
+                assert record.seq in stream.records
+            elif age_s > 96 + 45:
+                assert record.seq not in stream.records
+    assert any(purges.filters) == has_table
+    assert not [subject for subject in purges.filters if "*" in subject]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("routes", [3, scrubber.FILTERS_MAX + 1])
+async def test_a_scrub_reads_all_routes_in_one_pass(
+    simulated_mesh: SimulatedMesh, purges: Purges, monkeypatch: pytest.MonkeyPatch, routes: int
+) -> None:
+    mesh = simulated_mesh
+    monkeypatch.setattr(scrubber, "EVERY_S", 30.0)
+    edge = await mesh.start("edge")
+    for number in range(routes):
+        await edge.publish(mf.route(f"edge/meter-{number}/watts", int, retention="7d"), 1, until="broker")
+    await mesh.stop("hub")
+    hub = await mesh.restart("hub")
+    await mesh.advance(10)
+    purges.header_reads.clear()
+    await mesh.advance(40)
+    assert list(map(len, purges.header_reads)) == [routes if routes <= scrubber.FILTERS_MAX else 0]
+    assert (await hub.admin.query(DURABLE_STORE, NOTHING)).losses == 0

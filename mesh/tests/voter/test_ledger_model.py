@@ -116,7 +116,7 @@ class MemoryStream:
         self.messages.pop(seq, None)
 
     async def purge(self, name: str, pattern: str, before_seq: int, timeout_s: float) -> None:
-        for seq in self.matching(pattern):
+        for seq in self.matching(pattern or "*"):
             if seq < before_seq:
                 del self.messages[seq]
 
@@ -266,6 +266,7 @@ class Model:
     async def save(self) -> None:
         await self.settle()
         await self.real.settle(attest=False)
+        await self.real.purger.purge_oldest()
         for address in ROUTES:
             await self.real.purger.purge(address)
         await self.real.save()
@@ -528,6 +529,7 @@ class Model:
                 self.writer = self.random.choice([self.mesh.edge, self.mesh.hub])
                 note(step.__name__)
                 await step()
+                await self.real.purger.purge_oldest()
                 self.check()
             await self.lose_stream()
 

@@ -78,7 +78,9 @@ class Ledger:
         self.head = head
         self.term = term
         self.routes = catalog.routes()
-        self._usages = RouteUsages(subjects, catalog, stream, head, self.routes)
+        self._usages = RouteUsages(
+            subjects, catalog, stream, head, self.routes, lambda: self._settled.counted
+        )
         self.purger = self._usages.purger
         #: the last message that was counted, and the last one up to which all attestations are stored
         self.counted = self.signed = head.counted
@@ -322,6 +324,7 @@ class Ledger:
             return False
         self._held.release(key)
         for entry in held:
+            self.usage(address).include_earlier(entry.message.seq)
             self.usage(address).add_extent(label.writer, entry.message.seq, is_new_run=True)
             self.usage(address).add_schema(entry.label.schema_tag, message.seq)
         entries = [(entry.message.seq, entry.label.digest) for entry in held]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from itertools import count, takewhile
 from typing import Final
@@ -43,6 +43,7 @@ class RouteUsages:
     """The usages of one ledger.
 
     :param routes: the ledger's routes, as they change
+    :param settled: see `Purger`
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class RouteUsages:
         stream: StoreStream,
         head: StreamHead,
         routes: Mapping[str, RouteRecord],
+        settled: Callable[[], StreamOffset],
     ) -> None:
         self._catalog = catalog
         self._stream = stream
@@ -62,7 +64,7 @@ class RouteUsages:
         self.unsaved: set[str] = set()
         #: the routes with messages below their floors of which the purger does not know yet
         self._unscheduled: set[str] = set()
-        self.purger = Purger(subjects, stream, head.stream, self.unsaved.add)
+        self.purger = Purger(subjects, stream, head.stream, self._usages, settled, self.unsaved.add)
         self._names: dict[bytes, str] = {}
         #: by address: the number of the change that brought its newest entry, in ascending order
         self._changes = dict(zip(routes, count(1)))
@@ -166,7 +168,7 @@ class RouteUsages:
         for address in sorted(self._unscheduled):
             if address in run_ends and not is_mirror(address):
                 await self._record_expired_run(self.of(address), *run_ends[address])
-            await self._save_floor(address)
+        await self._save_floors(sorted(self._unscheduled))
 
     async def _record_expired_run(self, usage: RouteUsage, seq: int, writer: bytes) -> None:
         """Read the last entry of a run before it is purged. A failure must not prevent the purge."""
@@ -186,7 +188,7 @@ class RouteUsages:
         self.quotas.refund(usage.refund())
         usage.mark = max(usage.mark, mark)
         self._unscheduled.add(address)
-        await self._save_floor(address)
+        await self._save_floors([address])
 
     async def record_snapshot(self, query: TrimRequest, address: str) -> None:
         """Record a snapshot of latest values.
@@ -204,12 +206,14 @@ class RouteUsages:
         self._unscheduled.add(address)
         await self.expire({address}, 0)
 
-    async def _save_floor(self, address: str) -> None:
-        usage = self.of(address)
-        floor_seq = usage.floor_seq
-        await self._catalog.put_usage(address, usage)
-        self.purger.add(address, usage, floor_seq)
-        self._unscheduled.discard(address)
+    async def _save_floors(self, addresses: list[str]) -> None:
+        """Save the floors, and schedule their purges together, so that one request can serve them all."""
+        floors = {address: self.of(address).floor_seq for address in addresses}
+        for address in addresses:
+            await self._catalog.put_usage(address, self.of(address))
+        for address, floor_seq in floors.items():
+            self.purger.add(address, self.of(address), floor_seq)
+            self._unscheduled.discard(address)
 
     async def save(self) -> None:
         """Save the usages that have changed."""

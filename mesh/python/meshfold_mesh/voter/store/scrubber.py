@@ -1,7 +1,8 @@
 """Finds entries that the server still counts but can no longer read.
 
 A server silently skips a message with a wrong checksum. The leading voter therefore rereads the headers of a
-route when a reader has found a gap, and otherwise a few times a day.
+route when a reader has found a gap, and those of all routes a few times a day. The server reads whole
+blocks whatever the filter is, so all routes that are due share one pass.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
+from meshfold_mesh.voter.store.usage import RouteUsage
 
 __all__ = ("Scrubber",)
 
@@ -32,6 +34,29 @@ TURN_MESSAGES: Final = 64
 TURN_S: Final = 0.02
 #: The number of heartbeats without a message after which no more are expected. A replica may lag slightly.
 IDLE_BEATS: Final = 2
+#: A pass over more routes has no filter.
+FILTERS_MAX: Final = 16
+
+
+class _ExpectedEntries:
+    """The entries of a route that a pass has not read yet, by span."""
+
+    def __init__(self, usage: RouteUsage) -> None:
+        self._usage = usage
+        self._ends = [span.last_seq for span in usage.spans]
+        self._starts = [usage.floor_seq, *(end + 1 for end in self._ends[:-1])]
+        self._unread = [span.entries for span in usage.spans]
+        self.last_seq = usage.newest.seq
+
+    def count(self, seq: int) -> None:
+        if self._starts[0] <= seq <= self._ends[-1]:
+            self._unread[bisect_left(self._ends, seq)] -= 1
+
+    @property
+    def is_complete(self) -> bool:
+        # Spans below the floor were removed meanwhile.
+        spans = zip(self._starts, self._unread, strict=True)
+        return all(unread <= 0 or start < self._usage.floor_seq for start, unread in spans)
 
 
 class Scrubber:
@@ -69,45 +94,44 @@ class Scrubber:
             self._due = set()
             everything = loop.time() >= all_at
             if (ledger := self._monitor.current) is not None:
-                for address in list(ledger.routes) if everything else sorted(due):
-                    with contextlib.suppress(
-                        MeshfoldError
-                    ):  # The monitor reports a store that does not work.
-                        if address in ledger.routes and not await self._is_readable(ledger, address):
-                            ledger.damaged = True
+                addresses = [address for address in ledger.routes if everything or address in due]
+                # The monitor reports a store that does not work.
+                with contextlib.suppress(MeshfoldError):
+                    if not await self._are_readable(ledger, addresses):
+                        ledger.damaged = True
             all_at = loop.time() + EVERY_S if everything else all_at
             await asyncio.sleep(PAUSE_S)
 
-    async def _is_readable(self, ledger: Ledger, address: str) -> bool:
-        usage = ledger.usage(address)
-        ends = [span.last_seq for span in usage.spans]
-        missing = [span.entries for span in usage.spans]
-        starts = [usage.floor_seq, *(end + 1 for end in ends)]
-        newest = usage.newest.seq
-        reader = self._reader(ledger, address)
+    async def _are_readable(self, ledger: Ledger, addresses: list[str]) -> bool:
+        by_subject = {
+            self._stream.entries_subject(address): _ExpectedEntries(usage)
+            for address in addresses
+            if (usage := ledger.usage(address)).entries
+        }
+        last_seq = max((expected.last_seq for expected in by_subject.values()), default=0)
+        reader = self._reader(ledger, list(by_subject) if len(by_subject) <= FILTERS_MAX else [])
         seq = 0
         count = 0
         idle = 0
         try:
-            while ends and seq < newest and idle <= IDLE_BEATS:
+            while seq < last_seq and idle <= IDLE_BEATS and self._monitor.current is ledger:
                 if (message := await reader.poll()) is None:
                     idle += reader.caught_up
                     continue
                 seq = message.seq
-                count = count + 1
+                count += 1
                 idle = 0
-                if seq <= ends[-1]:
-                    missing[bisect_left(ends, seq)] -= 1
+                if (expected := by_subject.get(message.subject)) is not None:
+                    expected.count(seq)
                 if not count % TURN_MESSAGES:
                     await asyncio.sleep(TURN_S)
         finally:
             await reader.close()
-        # Spans below the floor were removed meanwhile.
-        return all(left <= 0 or start < usage.floor_seq for start, left in zip(starts, missing, strict=False))
+        is_replaced = self._monitor.current is not ledger
+        return is_replaced or all(expected.is_complete for expected in by_subject.values())
 
-    def _reader(self, ledger: Ledger, address: str) -> EntryReader:
+    def _reader(self, ledger: Ledger, subjects: list[str]) -> EntryReader:
         name = ledger.head.stream
-        subjects = [self._stream.entries_subject(address)]
 
         async def create(inbox: str, after: StreamOffset) -> FollowResponse:
             if self._monitor.current is not ledger:
@@ -118,5 +142,11 @@ class Scrubber:
             )
 
         return EntryReader(
-            self._me, self._connection, self._problems, self._stream.jetstream, create, StreamOffset()
+            self._me,
+            self._connection,
+            self._problems,
+            self._stream.jetstream,
+            create,
+            StreamOffset(),
+            windowed=not subjects,
         )

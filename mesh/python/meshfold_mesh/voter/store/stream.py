@@ -373,7 +373,10 @@ class StoreStream:
             raise
 
     async def purge(self, name: str, pattern: str, before_seq: int, timeout_s: float = CALL_S) -> int:
-        """Remove the messages before a number whose subjects match a pattern. Return how many there were."""
+        """Remove the messages before a number whose subjects match a pattern. Return how many there were.
+
+        :param pattern: empty for all messages
+        """
         # The server treats 0, and in some versions 1, as "purge everything".
         if before_seq <= 1:
             return 0

@@ -1,11 +1,12 @@
 """A route's usage of the stream, and which part of it exceeds its retention.
 
 Messages are counted in spans of about 1/32 of a limit each. Only whole spans are removed, which keeps the
-record small.
+record small. Routes with the same age limit end their spans at the same times, and so expire together.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple, get_args
 
 import msgspec
@@ -34,6 +35,7 @@ _INDEX_PARTS: Final = get_args(IndexPart)
 
 class _Span(msgspec.Struct, array_like=True):
     first_ns: int
+    first_seq: int
     last_ns: int = 0
     last_seq: int = 0
     #: the number of its last entry; the other messages are attestations
@@ -271,7 +273,7 @@ class RouteUsage(msgspec.Struct):
         if not self.spans or (
             len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
         ):
-            self.spans.append(_Span(at.time_ns))
+            self.spans.append(_Span(at.time_ns, at.seq))
         span = self.spans[-1]
         span.last_ns = max(span.last_ns, at.time_ns)
         span.last_seq = self.last_seq = at.seq
@@ -287,6 +289,20 @@ class RouteUsage(msgspec.Struct):
             span.entries += 1
             span.events += events
 
+    def include_earlier(self, seq: int) -> None:
+        """Record an earlier message that is retained for as long as the one that was counted last."""
+        for span in self.spans:
+            span.first_seq = min(span.first_seq, seq)
+
+    def first_retained_seq(self, saved_floor_seq: int) -> int | None:
+        """Return a number before which the stream needs no message of the route; None if it needs none.
+
+        :param saved_floor_seq: a floor that the control log has. Expired messages above it must still stay
+        """
+        if saved_floor_seq < self.floor_seq and self.subjects_below(self.floor_seq):
+            return saved_floor_seq
+        return max(self.floor_seq, self.spans[0].first_seq) if self.spans else None
+
     def expire(self, retention: Retention, now_ns: int, *, keeps_latest: bool = False) -> bool:
         """Raise the floor above the spans that are beyond the retention. Return whether there were any.
 
@@ -298,7 +314,7 @@ class RouteUsage(msgspec.Struct):
             if keeps_latest and oldest.entry_seq > max(self.compacted.seq, self.replaced_seq):
                 break
             has_enough = retention.events is not None and self.events - oldest.events >= retention.events
-            if not has_enough and not _is_too_old(oldest.last_ns, now_ns, retention):
+            if not has_enough and now_ns <= _expiry_ns(oldest.last_ns, retention):
                 if self.limited_bytes <= retention.size_bytes:
                     break
                 self.evicted = oldest.last_ns, retention.size_bytes
@@ -343,10 +359,18 @@ def _is_too_old(stored_ns: int, now_ns: int, retention: Retention) -> bool:
     return retention.age_s is not None and now_ns - stored_ns > retention.age_s * 1e9
 
 
+def _expiry_ns(stored_ns: int, retention: Retention) -> float:
+    """Return when a message expires by age. Its time is rounded up to a multiple of 1/32 of the limit."""
+    if retention.age_s is None:
+        return math.inf
+    age_ns = int(retention.age_s * 1e9)
+    return stored_ns + -stored_ns % max(1, age_ns // PARTS) + age_ns
+
+
 def _is_full(span: _Span, now_ns: int, retention: Retention) -> bool:
     return (
         span.closed
         or span.size_bytes * PARTS >= retention.size_bytes
         or (retention.events is not None and span.events * PARTS >= retention.events)
-        or (retention.age_s is not None and (now_ns - span.first_ns) * PARTS >= retention.age_s * 1e9)
+        or _expiry_ns(now_ns, retention) > _expiry_ns(span.first_ns, retention)
     )
