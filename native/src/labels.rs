@@ -12,7 +12,7 @@ type Labelled<'py> = (
     u64,
 );
 type Fields = ([u8; 8], u64, u64, u32, [u8; 32], [u8; 8], [u8; 4]);
-type Rows = (u64, u64, u32, i64, i64);
+type Rows = (u64, u64, u32, i64, i64, u64, u16, u16);
 
 fn check(message: &Labelled<'_>) -> Option<(Fields, Option<Rows>)> {
     let (text, secret, subject, size_bytes) = message;
@@ -34,6 +34,9 @@ fn check(message: &Labelled<'_>) -> Option<(Fields, Option<Rows>)> {
             rows.events,
             rows.first_ms,
             rows.last_ms,
+            rows.outbox,
+            rows.part,
+            rows.last_part,
         )
     });
     Some((fields, rows))

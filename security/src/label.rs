@@ -7,12 +7,12 @@ use aws_lc_rs::hmac::{Context, HMAC_SHA256, Key, Tag};
 use data_encoding::BASE64;
 
 const MAC_BYTES: usize = 16;
-/// The length of a label with rows.
-const TEXT_BYTES_MAX: usize = 160;
+/// The length of the longest label.
+const TEXT_BYTES_MAX: usize = 176;
 /// The limit of a first row, which keeps sums of row numbers within 64 bits.
 const FIRST_ROW_MAX: u64 = 1 << 62;
 
-/// The rows of an outbox that an entry completes.
+/// The rows of an outbox that an entry contains.
 pub struct LabelRows {
     /// The number of the first row.
     pub first: u64,
@@ -24,6 +24,12 @@ pub struct LabelRows {
     pub first_ms: i64,
     /// The time of the last row.
     pub last_ms: i64,
+    /// Which of the writer's outboxes of the route has them.
+    pub outbox: u64,
+    /// The index of this entry among those that the rows need.
+    pub part: u16,
+    /// The index of the last such entry.
+    pub last_part: u16,
 }
 
 /// What a writer states about a message.
@@ -90,13 +96,22 @@ impl LabelRows {
         if first > FIRST_ROW_MAX {
             return None;
         }
-        Some(Self {
+        let mut rows = Self {
             first,
             last: first + u64::from(u32::from_be_bytes(take(rest)?)),
             events: u32::from_be_bytes(take(rest)?),
             first_ms: i64::from_be_bytes(take(rest)?),
             last_ms: i64::from_be_bytes(take(rest)?),
-        })
+            outbox: 0,
+            part: 0,
+            last_part: 0,
+        };
+        if !rest.is_empty() {
+            rows.outbox = u64::from_be_bytes(take(rest)?);
+            rows.part = u16::from_be_bytes(take(rest)?);
+            rows.last_part = u16::from_be_bytes(take(rest)?);
+        }
+        Some(rows)
     }
 }
 

@@ -82,6 +82,7 @@ ANY_SCHEMA: Final = bytes(4)
 VOTER_SCHEMA_TAG: Final = b"vote"
 _LABEL: Final = struct.Struct(">8sQQI32s8s4s")
 _ROWS: Final = struct.Struct(">QIIqq")
+_PART: Final = struct.Struct(">QHH")
 #: The limit of the numbers in `EntryRows`, which keeps their sums within 64 bits.
 ROWS_NUMBER_MAX: Final = 2**62
 _ENVELOPE: Final = struct.Struct(">QB")
@@ -427,6 +428,11 @@ class EntryRows(NamedTuple):
     #: the times of the first and the last row, by the writer's clock
     first_ms: int
     last_ms: int
+    #: 0 for the outbox of a shared route. A consumer's output has its own, with its own numbers
+    outbox: int = 0
+    #: if the rows need several entries: the index of this one, and that of the last
+    part: int = 0
+    last_part: int = 0
 
     def events_of(self, rows: int) -> int:
         """Return the share of the events that so many of the rows have."""
@@ -445,6 +451,7 @@ class EntryRows(NamedTuple):
             min(self.events + other.events, ROWS_NUMBER_MAX),
             min(self.first_ms, other.first_ms),
             max(self.last_ms, other.last_ms),
+            self.outbox,
         )
 
 
@@ -464,7 +471,7 @@ class EntryLabel(NamedTuple):
     incarnation: bytes = bytes(8)
     #: The schema of its frames, so that the voters keep the description.
     schema_tag: bytes = ANY_SCHEMA
-    #: The rows that this entry completes. None if it does not come from an outbox.
+    #: The rows that this entry contains. None if it does not come from an outbox.
     rows: EntryRows | None = None
 
     def encode(self, ticket: bytes, subject: str, size_bytes: int) -> str:
@@ -472,6 +479,8 @@ class EntryLabel(NamedTuple):
         fields = _LABEL.pack(*self[:-1])
         if (rows := self.rows) is not None:
             fields += _ROWS.pack(rows.first, rows.last - rows.first, rows.events, rows.first_ms, rows.last_ms)
+            if rows.outbox or rows.last_part:
+                fields += _PART.pack(rows.outbox, rows.part, rows.last_part)
         return _label_text(fields, ticket, subject, size_bytes)
 
     @classmethod
