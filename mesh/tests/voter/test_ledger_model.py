@@ -26,10 +26,12 @@ from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, EntryRows, ticket_for
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import Quota, Retention, Writer
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store import foreign_messages, ledger
 from meshfold_mesh.voter.store.ledger import IDLE_HEAD_MS, SKEW_MS_MAX, Ledger
+from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_security import Capability
@@ -160,7 +162,7 @@ class Model:
 
     @property
     def head(self) -> StreamHead:
-        return self.catalog.head() or StreamHead("stream", "first")
+        return self.catalog.head(DEFAULT_STREAM) or StreamHead("stream", "first")
 
     async def declare(self, address: str) -> RouteRecord:
         secret = self.secrets[address] = self.random.randbytes(32)
@@ -248,6 +250,7 @@ class Model:
             diagnostics=parts(audit=None, refusals=parts(reject=lambda *_: None)),
             catalog=self.catalog,
             stream=self.stream,
+            quotas=Quotas(self.catalog.rules.store_limit_bytes),
             revocations=self.revocations,
             head=self.head,
             term=7,

@@ -416,6 +416,7 @@ class Attacker:
             await self._try(MESSAGES.name, node._reply(send()))
 
     async def _state(self, voter: mf.Node, kind: int, content: bytes) -> None:
-        monitor, address = services_of(voter).store._monitor, LITRES.of(THIEF).address
+        address = LITRES.of(THIEF).address
+        monitor = services_of(voter).store._monitor(address)
         async with monitor.checked(address) as ledger:
             await monitor._statements._entries.store(ledger, address, kind, content)

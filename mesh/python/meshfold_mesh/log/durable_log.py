@@ -38,6 +38,7 @@ from meshfold_mesh.log.client.quota_tracker import QuotaTracker
 from meshfold_mesh.log.client.range_reader import RangeReader
 from meshfold_mesh.log.client.schemas import SchemaCache
 from meshfold_mesh.log.client.store_watch import StoreWatch
+from meshfold_mesh.log.client.store_watches import StoreWatches
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.resealer import Resealer
@@ -99,6 +100,8 @@ from meshfold_mesh.protocol.store import (
     TrimRequest,
     list_routes,
 )
+from meshfold_mesh.protocol.streams import alias_of
+from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Identity
@@ -179,8 +182,10 @@ class DurableLog:
         self._sites = SiteFrames(trust.directory, sealing, Vouchers(voters))
         #: The last `durable_declare` request of each route, and its response.
         self._declared: dict[str, tuple[DeclareRoute, DeclareResponse]] = {}
-        self.watch = StoreWatch(
-            me, trust, voters, lambda address, quota: self._quota_tracker(address).learn(quota)
+        self.watch = StoreWatches(
+            lambda: StoreWatch(
+                me, trust, voters, lambda route, quota: self._quota_tracker(route).learn(quota)
+            )
         )
         self._local = _LocalParts(scope, LocalOutboxes(me, sealing, self.last_purge))
         #: The tracker of this node and, on a link node, one for each site.
@@ -392,7 +397,7 @@ class DurableLog:
         size_bytes = _stored_bytes(route, len(data))
         quota_tracker = self._quota_tracker(route.address)
         await quota_tracker.require(route.address, size_bytes)
-        subject = subject or self._connection.subjects.entries(route.address)
+        subject = subject or self.subjects(declared).entries(route.address)
         seq = 0
         quota_tracker.begin(size_bytes)
         try:
@@ -403,7 +408,7 @@ class DurableLog:
                 ),
             )
         finally:
-            quota_tracker.end(size_bytes, seq)
+            quota_tracker.end(size_bytes, declared.generation, seq)
         if route.latest:
             self.stored_bytes[route.address] += len(data)
         return seq, digest
@@ -539,9 +544,9 @@ class DurableLog:
             ranges=ranges,
         )
 
-    def index_subject(self, route: Route[Any], part: IndexPart) -> str:
-        """Return the subject of a part of a route's index."""
-        return self._connection.subjects.index(part, route.address)
+    def subjects(self, declared: DeclareResponse) -> Subjects:
+        """Return the subjects of the stream in which a route was declared."""
+        return self._connection.subjects.in_stream(alias_of(declared.generation))
 
     async def layouts(self, route: Route[Any]) -> dict[str, RouteState]:
         """Return the state and layout of a durable route, or of each of its matches, by address.
@@ -715,9 +720,12 @@ class DurableLog:
     async def generation(self, route: Route[Any]) -> str:
         """Return a string that changes when the voters find that the broker has lost data.
 
-        It raises the errors of `VoterClient.ask`.
+        The route must be a changelog, or declared. It raises the errors of `VoterClient.ask`.
         """
-        return (await self.watch.current(route.address)).generation
+        declared = self._declared.get(route.address)
+        return (
+            await self.watch.current(route.address, declared[1].generation if declared else "")
+        ).generation
 
     async def trim(
         self,

@@ -109,9 +109,7 @@ class LazyLog:
             rule=self._live.rule,
             scope=self._scope.child("log_readers"),
         )
-        payloads = StoredPayloads(
-            self._me.graph, self._connection.subjects, self._diagnostics.refusals, self._voter_client, log
-        )
+        payloads = StoredPayloads(self._me.graph, self._diagnostics.refusals, self._voter_client, log)
         return DurableRoutes(
             me=self._me,
             trust=self._trust,

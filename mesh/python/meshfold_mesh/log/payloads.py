@@ -35,7 +35,6 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.protocol.stored_chunks import DURABLE_CHUNK, FetchChunk, chunk_id
-from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Identity, Opened
 from meshfold_security.stored import chunk_address
@@ -60,11 +59,8 @@ class _Delivery(msgspec.Struct):
 class StoredPayloads:
     """Stores and fetches chunks for one node. Call it in the node's event loop."""
 
-    def __init__(
-        self, graph: Graph, subjects: Subjects, refusals: Refusals, voters: VoterClient, log: DurableLog
-    ) -> None:
+    def __init__(self, graph: Graph, refusals: Refusals, voters: VoterClient, log: DurableLog) -> None:
         self._graph = graph
-        self._subjects = subjects
         self._refusals = refusals
         self._voters = voters
         self._log = log
@@ -108,7 +104,7 @@ class StoredPayloads:
         self, route: Route[Any], name: bytes, part: ChunkPart, declared: DeclareResponse, timeout_s: float
     ) -> None:
         log = self._log
-        subject = self._subjects.chunk(name, route.addr)
+        subject = log.subjects(declared).chunk(name, route.addr)
         batch = Sections(1, 1, name + bytes([part.more]), part.data)
         why = "its key is missing"
         try:

@@ -80,6 +80,7 @@ __all__ = (
     "StoreSummary",
     "StoreUsage",
     "StreamOffset",
+    "StreamSummary",
     "TrimRequest",
     "TrimResponse",
     "WantedRetention",
@@ -194,6 +195,8 @@ class Quota(Record, frozen=True):
     limit_bytes: Count
     #: the bytes that it may store after that message before it must query again
     credit_bytes: Count
+    #: by generation: `counted_seq` of the other streams, which share the usage, the limit and the credit
+    other_streams: dict[str, Count] = {}
 
 
 class DeclareResponse(Record, frozen=True):
@@ -576,12 +579,9 @@ class StoreUsage(Record, frozen=True):
     nodes: list[NodeUsage]
 
 
-class StoreSummary(Record, frozen=True):
-    """The settings and size of the stream. If there is no stream, only the counts are set."""
+class StreamSummary(Record, frozen=True, kw_only=True):
+    """The settings and size of a stream. Nothing is set if it does not exist."""
 
-    #: how many routes are durable, and how often the broker has lost data
-    routes: int
-    losses: int
     #: the stream's name
     stream: str | None = None
     replicas: int | None = None
@@ -589,6 +589,15 @@ class StoreSummary(Record, frozen=True):
     size_bytes: int = 0
     #: the servers whose replica has not been active recently
     offline: tuple[str, ...] = ()
+
+
+class StoreSummary(StreamSummary, frozen=True):
+    """The default stream, the other ones by their aliases, and the counts of the whole store."""
+
+    #: how many routes are durable, and how often the broker has lost data
+    routes: int
+    losses: int
+    other_streams: dict[str, StreamSummary] = {}
 
 
 async def list_routes(

@@ -10,6 +10,7 @@ from meshfold_mesh.protocol.access import Access, Carries
 from meshfold_mesh.protocol.call import Call, Count, Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_mesh.protocol.streams import STREAMS_MAX
 
 __all__ = ("CHANGES_MAX", "DURABLE_CHANGES", "ChangesQuery", "StoreChanges")
 
@@ -25,21 +26,20 @@ class ChangesQuery(Record, frozen=True):
     patterns: Annotated[tuple[Name, ...], msgspec.Meta(max_length=PATTERNS_MAX)]
     #: as in the previous response
     term: Count = 0
-    generation: Name = ""
-    change: Count = 0
+    changes: Annotated[dict[Name, Count], msgspec.Meta(max_length=STREAMS_MAX)] = {}
 
 
 class StoreChanges(Record, frozen=True):
     """The matching routes that have had an entry since its previous query."""
 
-    #: If the leader's term or the generation of the stream has changed, all routes are listed again.
+    #: If the leader's term or the generation of a stream has changed, all routes are listed again.
     term: Count
-    generation: Name
-    #: the number of the last change that is listed
-    change: Count
+    #: by the generation of each stream: the number of the last change that is listed
+    changes: dict[Name, Count]
     #: by address: the newest entry
     newest: dict[Name, StreamOffset]
-    #: no other route has had an entry up to here. None if further routes are left for the next query
+    #: no other route has had an entry up to here, in the order of `HomePosition`.
+    #: None if further routes are left for the next query
     counted: StreamOffset | None
 
 

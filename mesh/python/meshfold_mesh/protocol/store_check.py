@@ -1,4 +1,4 @@
-"""The query with which a link has the voters check the stream, and learns what its mirrors still have."""
+"""The query with which a link has the voters check the streams, and learns what its mirrors still have."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ __all__ = (
     "MIRRORS_CHECKED_MAX",
     "CheckResponse",
     "CheckStream",
+    "CheckedStream",
     "ExpectedEntry",
     "MirrorState",
 )
@@ -37,7 +38,7 @@ class ExpectedEntry(Record, frozen=True):
 
 
 class CheckStream(Record, frozen=True):
-    """The query `durable_check`, sent by a link: check the stream now, and look for these entries."""
+    """The query `durable_check`, sent by a link: check the streams now, and look for these entries."""
 
     entries: Annotated[list[ExpectedEntry], msgspec.Meta(max_length=CHECKED_MAX)]
     #: the addresses of further mirrors whose states the sender needs
@@ -55,16 +56,22 @@ class MirrorState(Record, frozen=True):
     purged_seq: Count
 
 
-class CheckResponse(Record, frozen=True):
-    """The result of a `CheckStream` query."""
+class CheckedStream(Record, frozen=True):
+    """How far a stream is counted."""
 
-    generation: str
-    #: the routes that are missing one of the entries
-    lost: list[str]
     #: the current leader detects the loss of entries up to the first number, and any later leader up to the
     #: second
     counted_seq: int
     saved_seq: int
+
+
+class CheckResponse(Record, frozen=True):
+    """The result of a `CheckStream` query."""
+
+    #: by their current generations
+    streams: dict[str, CheckedStream]
+    #: the routes that are missing one of the entries
+    lost: list[str]
     #: by address: the `mirrors` and the routes of the `entries`, if the sender may store them
     mirrors: dict[str, MirrorState] = {}
 

@@ -10,6 +10,8 @@
 | `r` | Raft messages of the voters | `e` | join requests |
 | `v` | the voter list | `sp` | stored chunks of lazy payloads, and index summaries |
 
+The classes `s`, `sc` and `sp` of a stream other than the default one begin with `mf.<cluster>-<alias>`.
+
 Invariants: a subject has escaped tokens only, so no name can add a token or a wildcard.
 Received subjects are parsed strictly, and rejected as `route` if they are invalid.
 """
@@ -17,11 +19,12 @@ Received subjects are parsed strictly, and rejected as `route` if they are inval
 from __future__ import annotations
 
 import base64
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
 
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM, STREAMS_MAX
 from meshfold_native import hash_slot
 
 __all__ = ("GROUP", "Subjects", "cluster_text")
@@ -46,11 +49,20 @@ class Subjects:
 
     cluster: bytes
     site: str = "local"
+    #: see `in_stream`
+    stream: str = DEFAULT_STREAM
 
     @cached_property
     def root(self) -> str:
         """The prefix of every subject of this mesh. It only keeps meshes apart: frames have the whole id."""
-        return f"mf.{cluster_text(self.cluster)[:CLUSTER_CHARS]}"
+        if self.stream == "*":
+            return "mf.*"
+        root = f"mf.{cluster_text(self.cluster)[:CLUSTER_CHARS]}"
+        return root if self.stream == DEFAULT_STREAM else f"{root}-{self.stream}"
+
+    def in_stream(self, alias: str) -> Subjects:
+        """The stored subjects of the stream with an alias; with `*`, those of all streams in the account."""
+        return self if alias == self.stream else _in_stream(self, alias)
 
     def route(self, frame_class: str, address: Address) -> str:
         """The subject on which this site publishes messages of a route."""
@@ -173,3 +185,8 @@ class Subjects:
             return Address.parse(".".join(tokens[4:]))
         except WiringError as error:
             raise FrameRejected("route", str(error)) from None
+
+
+@lru_cache(STREAMS_MAX)
+def _in_stream(subjects: Subjects, alias: str) -> Subjects:
+    return replace(subjects, stream=alias)

@@ -22,6 +22,7 @@ from meshfold_mesh.rules.link_parser import parse_link
 from meshfold_mesh.rules.reserved_names import reject_reserved_name
 from meshfold_mesh.rules.roles import MeshRules, Permission, Role
 from meshfold_mesh.rules.secrecy import parse_secrecy
+from meshfold_mesh.rules.streams import parse_streams
 from meshfold_mesh.rules.verbs import VERBS
 from meshfold_security.policy_record import RaisedBudget
 
@@ -72,7 +73,9 @@ def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
 
 class _Parser(Document):
     def rules(self, document: dict[str, Any]) -> MeshRules:
-        self.table((), document, ("closed", "roles", "nodes", "variables", "links", "secrecy", "checks"))
+        self.table(
+            (), document, ("closed", "roles", "nodes", "variables", "links", "secrecy", "streams", "checks")
+        )
         if not self.typed(("closed",), document.get("closed", True), bool):
             raise self.error(("closed",), "rules cannot open a mesh", "remove this line")
         tables = self.table(("roles",), document.get("roles", {}))
@@ -85,6 +88,7 @@ class _Parser(Document):
             links=tuple(parse_link(self, *link) for link in links.items()),
             closed="closed" in document,
             secrecy=parse_secrecy(self, document.get("secrecy", {})),
+            streams=parse_streams(self, document.get("streams", {})),
             variables=parse_variables(self, document.get("variables", {})),
         )
         self._check_sizes(rules)

@@ -15,6 +15,7 @@ from meshfold_mesh.protocol.link_table import LinkTable, for_site
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rules.links import CARRYING, carrying_permissions, link_phrases, serving_permissions
+from meshfold_mesh.rules.streams import StreamRules
 from meshfold_mesh.rules.verbs import ADMIN, SELF, Verb, capabilities_of
 from meshfold_security.capability import Capability, covers
 from meshfold_security.caveat import Caveat, CaveatKind
@@ -142,6 +143,7 @@ class MeshRules:
     closed: bool = False
     #: the table `[secrecy]`, sorted
     secrecy: tuple[SecrecyRule, ...] = ()
+    streams: StreamRules = field(default_factory=StreamRules)
     #: the tables of `[variables]`, by the name of their nodes
     variables: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]], hash=False)
 

@@ -7,7 +7,7 @@ from typing import Final
 from meshfold_core.errors import GrantDenied
 from meshfold_core.model.address import Address
 from meshfold_mesh.rules.document import Document
-from meshfold_mesh.rules.verbs import EVENTS, REQUESTS, SELF, SHADOWS, full_pattern, route_pattern, spell
+from meshfold_mesh.rules.verbs import SELF, route_patterns, spell
 from meshfold_security.secrecy_rules import WEAKER, SecrecyRule
 
 __all__ = ("missing_secrecy_rule", "parse_secrecy")
@@ -36,14 +36,8 @@ def parse_secrecy(document: Document, value: object) -> tuple[SecrecyRule, ...]:
         if "@" in target:
             raise document.error(place, "the rules of a route's own site decide its secrecy", "remove it")
         with document.at(place):
-            rules.update(SecrecyRule(secrecy, pattern) for pattern in _patterns(target))
+            rules.update(SecrecyRule(secrecy, pattern) for pattern in route_patterns(target))
     return tuple(sorted(rules))
-
-
-def _patterns(target: str) -> list[str]:
-    if "." in target and "/" not in target:
-        return [full_pattern(target)]
-    return [route_pattern(target, start) for start in (EVENTS, REQUESTS, SHADOWS)]
 
 
 def missing_secrecy_rule(node: str, address: Address, secrecy: str) -> GrantDenied:

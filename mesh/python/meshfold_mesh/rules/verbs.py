@@ -29,6 +29,7 @@ __all__ = (
     "capabilities_of",
     "full_pattern",
     "route_pattern",
+    "route_patterns",
     "spell",
 )
 
@@ -120,6 +121,16 @@ def route_pattern(route: str, start: str = EVENTS) -> str:
     if at and site != "*":
         return ".".join((start, *parts, *"*" * (3 - len(parts)), check_site(site)))
     return ".".join((start, *parts, ">"))
+
+
+def route_patterns(target: str) -> list[str]:
+    """Return the patterns of the events, write requests and setpoint states of a route of this site.
+
+    :raises WiringError: if the text is not a valid route
+    """
+    if "." in target and "/" not in target:
+        return [full_pattern(target)]
+    return [route_pattern(target, start) for start in (EVENTS, REQUESTS, SHADOWS)]
 
 
 def _check_part(part: str, route: str) -> None:

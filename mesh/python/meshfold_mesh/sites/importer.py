@@ -95,15 +95,15 @@ class ChannelImporter:
         If the broker has lost anything, the journal's bundles are stored again.
         """
         channel = self._channel
-        if channel.cursor != checked.generation.encode():
+        if (stream := checked.streams.get(channel.cursor.decode())) is None:
             self._declare_again()
         elif self.mirror.address in checked.lost:
             if channel.entries[:1] == asked[:1]:
                 self._store_again()
         else:
-            counted = [entry for entry in asked if entry[0] <= checked.counted_seq]
+            counted = [entry for entry in asked if entry[0] <= stream.counted_seq]
             # Until the voters have saved their count, keep the last counted entry to represent the others.
-            safe = {entry for entry in counted if entry[0] <= checked.saved_seq or entry != counted[-1]}
+            safe = {entry for entry in counted if entry[0] <= stream.saved_seq or entry != counted[-1]}
             channel.entries = [entry for entry in channel.entries if entry not in safe]
 
     @property
@@ -116,7 +116,7 @@ class ChannelImporter:
         channel = self._channel
         contents = channel.contents
         state = checked.mirrors.get(self.mirror.address)
-        is_current = (before.declarations, checked.generation) == (self._declarations, contents.generation)
+        is_current = before.declarations == self._declarations and contents.generation in checked.streams
         if state is None or not is_current:
             return
         if state.purged_seq > contents.purged_seq:

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from meshfold_core.model.address import Address
 from meshfold_mesh.log.reading.home_position import START, Completeness, HomePosition
 from meshfold_mesh.protocol.site_names import METADATA, mirror_of, origin_of
+from meshfold_mesh.protocol.streams import alias_of
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.journal import LinkJournal, StatedProgress
 from meshfold_mesh.sites.messages import STATED_MAX
@@ -38,6 +39,12 @@ class StoredUntil(NamedTuple):
     done: int
     position: HomePosition
     owed: HomePosition | None
+
+
+def _is_loss_pending(channel: Channel, other: Channel) -> bool:
+    """Return whether one of two channels has yet to notice that their common stream has lost data."""
+    is_same_stream = alias_of(channel.contents.generation) == alias_of(other.contents.generation)
+    return is_same_stream and other.cursor != channel.cursor
 
 
 class IncomingProgress:
@@ -82,8 +89,7 @@ class IncomingProgress:
             stored = StoredUntil(0, START, None)
             if other is channel:
                 stored = own
-            elif other is not None and other.cursor == channel.cursor:
-                # With another cursor, one of the two has yet to notice that the store has lost data.
+            elif other is not None and not _is_loss_pending(channel, other):
                 stored = StoredUntil(other.done, other.position, None)
             if (position := self._position(stated, route, stored)) < stated.until:
                 lagging[route] = position

@@ -81,10 +81,10 @@ class StoreFollower:
         changes = await self._voters.ask(DURABLE_CHANGES, query)
         if query is not self._query:
             return
-        if (changes.term, changes.generation) != (query.term, query.generation):
+        if (changes.term, changes.changes.keys()) != (query.term, query.changes.keys()):
             self.newest = {}
             self.counted = None
-        self._query = ChangesQuery(query.patterns, changes.term, changes.generation, changes.change)
+        self._query = ChangesQuery(query.patterns, changes.term, changes.changes)
         self.newest |= {address: HomePosition.of(offset) for address, offset in changes.newest.items()}
         if changes.counted is not None:
             self.counted = HomePosition.of(changes.counted)

@@ -112,7 +112,7 @@ class EarlierKeyHandlers:
 
         catalog = StoreCatalog(self._control.log, self._control.rules)
         record = catalog.route(address.text)
-        head = catalog.head()
+        head = catalog.head_of(address.text)
         if record is None or head is None or not has_snapshots(record.delivery):
             return False
         if address.site is not None:

@@ -124,7 +124,15 @@ class VoterServices:
         MemberHandlers(me, trust, leader, control, self.expected, self.rollout, grants.revoking)
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
-        RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
+        RuleHandlers(
+            clock=me.clock,
+            book=trust.book,
+            handlers=leader,
+            control=control,
+            grants=grants,
+            rule_grants=self._rule_grants,
+            stream_changes=self.store.stream_changes,
+        )
         TokenHandlers(me.clock, trust.book, leader, control)
         self._serve_links(leader)
         self._upgrades = UpgradeHandlers(me, trust, leader, control)

@@ -9,7 +9,8 @@ Invariant: the uncounted bytes fit into the remaining quota, and exceed the cred
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import math
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -38,8 +39,10 @@ class QuotaTracker:
         self._query = ask
         # A node that restarts while the voters are unavailable may store this much without them.
         self._quota = Quota("", 0, 0, CREDIT_BYTES, CREDIT_BYTES)
-        #: number and size of the entries that the broker has acknowledged
-        self._uncounted: deque[tuple[int, int]] = deque()
+        #: by generation: how far the voters have counted each stream
+        self._counted: dict[str, int] = {}
+        #: by generation: number and size of the entries that the broker has acknowledged
+        self._uncounted = defaultdict[str, deque[tuple[int, int]]](deque)
         #: their sizes, and those of the entries that are in flight
         self._uncounted_bytes = 0
         self._asking = asyncio.Lock()
@@ -47,12 +50,15 @@ class QuotaTracker:
 
     def learn(self, quota: Quota) -> None:
         """Apply a quota that the voters have reported, unless it is older than the known one."""
-        is_new_stream = quota.generation != self._quota.generation
-        if not is_new_stream and quota.counted_seq < self._quota.counted_seq:
+        if quota.counted_seq < self._counted.get(quota.generation, 0):
             return
         self._quota = quota
-        while self._uncounted and (is_new_stream or self._uncounted[0][0] <= quota.counted_seq):
-            self._uncounted_bytes -= self._uncounted.popleft()[1]
+        self._counted = {quota.generation: quota.counted_seq, **quota.other_streams}
+        for generation, entries in list(self._uncounted.items()):
+            while entries and entries[0][0] <= self._counted.get(generation, math.inf):
+                self._uncounted_bytes -= entries.popleft()[1]
+            if not entries:
+                del self._uncounted[generation]
 
     def _fits(self, size_bytes: int) -> bool:
         return self._quota.used_bytes + self._uncounted_bytes + size_bytes <= self._quota.limit_bytes
@@ -98,11 +104,12 @@ class QuotaTracker:
         """Count an entry that is sent now. Call `end` for it."""
         self._uncounted_bytes += size_bytes
 
-    def end(self, size_bytes: int, seq: int) -> None:
+    def end(self, size_bytes: int, generation: str, seq: int) -> None:
         """Record the number of that entry in the stream, or 0 if the broker has not acknowledged it."""
         if not seq:
             self._uncounted_bytes -= size_bytes
             return
-        if len(self._uncounted) >= UNCOUNTED_MAX:
-            size_bytes += self._uncounted.pop()[1]
-        self._uncounted.append((seq, size_bytes))
+        entries = self._uncounted[generation]
+        if len(entries) >= UNCOUNTED_MAX:
+            size_bytes += entries.pop()[1]
+        entries.append((seq, size_bytes))

@@ -171,7 +171,8 @@ class RouteIndexer:
                 sections = Sections(1, 1, SUMMARY.encode(summary), b"")
                 frames = log.seal(route, sections, stamp, EntryHeader(), address=summary_address(route.addr))
                 if Header.parse(frames[0]).key_epochs == block.key_epochs:
-                    await log.store(route, pack(frames), 0, block.declared, log.index_subject(route, part))
+                    subject = log.subjects(block.declared).index(part, route.address)
+                    await log.store(route, pack(frames), 0, block.declared, subject)
         except MeshfoldError as error:
             _log.debug("a block of %s has no summary, so queries will scan it: %s", route.text, error)
 

@@ -210,7 +210,8 @@ class OutboxRecovery:
             return False
         with contextlib.suppress(MeshfoldError):
             self._log.require_ownership(writer.route)
-            if await self._log.generation(writer.route) != declared.generation:
+            stream = await self._log.watch.current(writer.route.address, declared.generation)
+            if stream.generation != declared.generation:
                 return await self._log.state(writer.route) is not None
         return False
 

@@ -29,6 +29,7 @@ from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.store import DeclareResponse
+from meshfold_mesh.protocol.streams import alias_of
 
 __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 
@@ -107,7 +108,8 @@ class RouteWriter:
             return False
         if not outbox.is_open:
             return outbox.rows.written > (0 if generation else outbox.rows.sent)
-        may_refill = outbox.declared is not None and generation not in ("", outbox.declared.generation)
+        own = generation if outbox.declared is None else outbox.declared.generation
+        may_refill = generation not in ("", own) and alias_of(generation) == alias_of(own)
         return self.announcements.is_due or (may_refill and not self.sender.is_purged)
 
     async def declare(self) -> DeclareResponse:

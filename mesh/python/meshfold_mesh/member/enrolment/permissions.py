@@ -48,11 +48,13 @@ def permissions(
     base = base_permissions(identity.tag, subjects)
     publish = set(base.pub)
     subscribe = set(base.sub)
+    # A login outlasts the rules, so it names no stream. The account has the streams of only this mesh.
+    stored = subjects.in_stream("*")
     capabilities = {capability for grant in grants for capability in grant.capabilities}
     for capability in capabilities:
         if capability.actions & Action.OWN:
-            publish.add(subjects.entries(capability.pattern))
-            publish.add(subjects.pattern("sp", capability.pattern, own_site=False))
+            publish.add(stored.entries(capability.pattern))
+            publish.add(stored.pattern("sp", capability.pattern, own_site=False))
         for action, (sends, hears) in _TABLE.items():
             if capability.actions & action:
                 publish |= {
@@ -91,5 +93,5 @@ def permissions(
         # and then publish there, which would let it delete the stream.
         publish |= {subjects.inboxes, "$JS.FC.>"}
     if identity.tag in tags:
-        publish |= {"$JS.API.>", "$JS.ACK.>", subjects.every("s"), subjects.every("sc")}
+        publish |= {"$JS.API.>", "$JS.ACK.>", stored.every("s"), stored.every("sc")}
     return Permissions(pub=tuple(sorted(publish)), sub=tuple(sorted(subscribe)))

@@ -42,6 +42,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
+from meshfold_mesh.voter.store.stream_changes import StreamChanges
 from meshfold_security import GrantStore, Identity
 from meshfold_security.epochs import DEPTH
 
@@ -59,13 +60,16 @@ class RuleHandlers:
 
     def __init__(
         self,
+        *,
         clock: HybridClock,
         book: GrantStore,
         handlers: Handlers,
         control: Control,
         grants: GrantHandlers,
         rule_grants: RuleGrants,
+        stream_changes: StreamChanges,
     ) -> None:
+        self._stream_changes = stream_changes
         self._clock = clock
         self._book = book
         self._log = control.log
@@ -105,7 +109,7 @@ class RuleHandlers:
 
         All grants match the new rules on return.
 
-        :raises ConfigError: in the same cases as `parse_rules`
+        :raises ConfigError: in the same cases as `parse_rules` and `StreamChanges.check`
         :raises VersionConflict: if the text was planned, and the mesh has changed since
         """
         async with self._deciding:
@@ -120,9 +124,11 @@ class RuleHandlers:
                     )
                 number = plan.revision + 1
                 now_ms = self._clock.now_ms()
-                await self._rules.write(
-                    Revision(number, request.text, sender.name, now_ms, closed, request.files)
-                )
+                async with self._stream_changes.declaring:
+                    self._stream_changes.check(rules.streams)
+                    await self._rules.write(
+                        Revision(number, request.text, sender.name, now_ms, closed, request.files)
+                    )
                 plan = structs.replace(plan, revision=plan.revision + 1)
                 await self._remember(request.text, None)
             await self._rule_grants.follow()
@@ -169,6 +175,7 @@ class RuleHandlers:
                 " every election. To close it, begin the rules with `closed = true`"
             )
         notes += _secrecy_changes(self._rules.current, rules)
+        notes += self._stream_changes.check(rules.streams)
         notes += [
             f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)
         ]

@@ -50,6 +50,7 @@ RECORD_KINDS: Final = {
     "durable/quotas": RecordKind(Payer.ADMINISTRATOR, "one record"),
     "durable/revoked/": RecordKind(Payer.PARENT, "one for each revocation"),
     "durable/head": _ONE,
+    "durable/head/": RecordKind(Payer.ADMINISTRATOR, "one for each stream in the rules"),
     "durable/capacity": _ONE,
     "durable/signer/": RecordKind(Payer.VOTERS, "one for each voter"),
     "durable/voter/": RecordKind(Payer.VOTERS, "one for each voter"),

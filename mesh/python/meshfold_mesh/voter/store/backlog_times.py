@@ -12,7 +12,7 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.consumers import InputCount, ListedTask, TaskProgress
 from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.streams import StoreStreams
 
 __all__ = ("BacklogTimes",)
 
@@ -25,10 +25,10 @@ ROUTES_MAX: Final = 8
 class BacklogTimes:
     """Reads the entry after an offset, and caches its time for as long as a task stays at that offset."""
 
-    def __init__(self, catalog: StoreCatalog, stream: StoreStream, stored: StoredRoutes) -> None:
+    def __init__(self, catalog: StoreCatalog, streams: StoreStreams, stored: StoredRoutes) -> None:
         self._stored = stored
         self._catalog = catalog
-        self._stream = stream
+        self._streams = streams
         self._lookups = 0
         #: the times of this round and of the previous one
         self._times: dict[InputCount, int] = {}
@@ -68,13 +68,15 @@ class BacklogTimes:
         if (time_ns := self._stored.resumed_ns(offset.route, offset.seq)) is not None:
             # The next entry may be a progress report.
             return time_ns
-        head = self._catalog.head()
+        pattern = Address.parse(offset.route).pattern
+        head = self._catalog.head_of(pattern)
         if head is None or self._lookups >= LOOKUPS_MAX:
             return 0
         self._lookups += 1
-        subject = self._stream.entries_subject(Address.parse(offset.route).pattern)
+        stream = self._streams.named(head.alias).stream
+        subject = stream.entries_subject(pattern)
         try:
-            entry = await self._stream.message(head.stream, seq=offset.seq + 1, next_by_subj=subject)
+            entry = await stream.message(head.stream, seq=offset.seq + 1, next_by_subj=subject)
         except MeshfoldError:
             # The voter reports a failing store as a problem of its own.
             self._lookups = LOOKUPS_MAX

@@ -2,7 +2,7 @@
 
 A server reports its capacity only to its system account, but it rejects a stream that reserves more than it
 has. The probe therefore requests ever smaller empty streams, and deletes the first one that is created. The
-mesh's own stream reserves nothing, because a server that restarts on a fuller disk would reject every change
+mesh's own streams reserve nothing, because a server that restarts on a fuller disk would reject every change
 to that reservation.
 """
 
@@ -11,13 +11,15 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError, NotLeader, StoreUnavailable
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.log.client.jetstream import NO_PLACEMENT
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
-from meshfold_mesh.voter.store.stream import StoreStream, StreamInfo
-from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
+from meshfold_mesh.voter.store.stream import StreamInfo
+from meshfold_mesh.voter.store.streams import StoreStreams
 
 __all__ = ("CapacityProbe",)
 
@@ -33,13 +35,11 @@ PROBLEM: Final = "size of the store"
 class CapacityProbe:
     """Measures when this voter begins to lead, after the server may have restarted, and every hour."""
 
-    def __init__(
-        self, problems: Problems, catalog: StoreCatalog, monitor: StreamMonitor, stream: StoreStream
-    ) -> None:
+    def __init__(self, problems: Problems, catalog: StoreCatalog, streams: StoreStreams) -> None:
         self._problems = problems
         self._catalog = catalog
-        self._monitor = monitor
-        self._stream = stream
+        self._streams = streams
+        self._stream = streams.named(DEFAULT_STREAM).stream
         self._lock = asyncio.Lock()
         #: term and outages of the last measurement, and when the next is due, by the clock of the event loop
         self._measured = (0, 0)
@@ -49,10 +49,10 @@ class CapacityProbe:
         """Measure whenever that is due, until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
-            if (ledger := self._monitor.current) is None:
+            if not (ledgers := self._streams.ledgers):
                 self._problems.clear(PROBLEM)
             else:
-                await self.measure_if_due(ledger)
+                await self.measure_if_due(ledgers[0])
 
     async def measure_if_due(self, ledger: Ledger) -> None:
         """Update the capacity of the ledger's quotas. After a failure, the previous value remains."""
@@ -64,11 +64,15 @@ class CapacityProbe:
             self._measured = state
             self._due_at = now() + LOOK_S
             try:
-                info = await self._stream.info(ledger.head.stream)
+                heads = [
+                    ledger.head,
+                    *(own.head for own in self._streams.ledgers if own.head.alias != ledger.head.alias),
+                ]
+                infos = await all_of(self._stream.info(head.stream) for head in heads)
                 if not ledger.quotas.stream_limit_bytes:
-                    size_bytes = await self._measure(info)
+                    size_bytes = await self._measure(infos)
                     await self._catalog.put_capacity(size_bytes)
-                    (self._monitor.current or ledger).quotas.measured_bytes = size_bytes
+                    ledger.quotas.measured_bytes = size_bytes
             except MeshfoldError as error:
                 self._report(ledger, error)
             else:
@@ -88,22 +92,24 @@ class CapacityProbe:
                 ),
             )
 
-    async def _measure(self, info: StreamInfo) -> int:
-        if info.offline_replicas:
+    async def _measure(self, infos: list[StreamInfo]) -> int:
+        if any(info.offline_replicas for info in infos):
             raise StoreUnavailable("a server of the cluster is offline", path="jetstream", because="unsure")
         # An earlier leader may have stopped before it deleted its probe.
         await self._stream.delete_probe()
         size_bytes = LARGEST_BYTES
         stored_bytes = 0
+        replicas = max(info.settings.num_replicas or 1 for info in infos)
+        total_bytes = sum(info.state.size_bytes for info in infos)
         while size_bytes > SMALLEST_BYTES:
             try:
-                await self._stream.create_probe(size_bytes, info.settings.num_replicas or 1)
+                await self._stream.create_probe(size_bytes, replicas)
             except StoreUnavailable as error:
                 if error.fields.get("because") != "full":
                     raise
                 # A cluster compares the reservation with its free space, and a single server with its total
                 # space.
-                stored_bytes = info.state.size_bytes if error.fields.get("err_code") == NO_PLACEMENT else 0
+                stored_bytes = total_bytes if error.fields.get("err_code") == NO_PLACEMENT else 0
                 size_bytes = size_bytes * 7 // 8
             else:
                 await self._stream.delete_probe()

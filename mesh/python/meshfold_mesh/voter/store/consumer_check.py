@@ -1,5 +1,8 @@
 """Deletes the JetStream consumers of nodes that may no longer read their routes.
 
+It also deletes those that wait for a route which the rules have since assigned to another stream. Their
+readers then request new ones.
+
 It compares the broker's consumers with the grants and has no state of its own, so a new leader also finds
 what the last one missed.
 """
@@ -7,7 +10,9 @@ what the last one missed.
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
 
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import MeshfoldError
@@ -18,11 +23,14 @@ from meshfold_mesh.voter.state.credential_renewal import is_revoked, logged_gran
 from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_security import Grant, GrantStore, Identity
 from meshfold_security.capability import pattern_covers
 from meshfold_security.identity import SKEW_MS
 
 __all__ = ("ConsumerCheck",)
+
+T = TypeVar("T")
 
 #: The seconds between periodic checks. They catch a consumer that another voter created just as its grant
 #: ended.
@@ -33,15 +41,15 @@ class ConsumerCheck:
     """Checks the consumers on the leader: after an election or a revocation, on request, and periodically."""
 
     def __init__(
-        self, clock: HybridClock, book: GrantStore, log: RaftLog, catalog: StoreCatalog, stream: StoreStream
+        self, clock: HybridClock, book: GrantStore, log: RaftLog, catalog: StoreCatalog, streams: StoreStreams
     ) -> None:
         self._clock = clock
         self._book = book
         self._log = log
         self._catalog = catalog
-        self._stream = stream
-        #: term and policy epoch of the last check
-        self._checked = (0, 0)
+        self._streams = streams
+        #: term, policy epoch and streams of the last check
+        self._checked: object = None
         #: when the next check is due, by the clock of the event loop
         self._due_at = 0.0
 
@@ -55,9 +63,9 @@ class ConsumerCheck:
         Call it periodically. Raises the same errors as the control log and of `JetStream.request`.
         """
         term = self._catalog.leading_term()
-        if term is None or self._catalog.head() is None:
+        if term is None or not self._catalog.heads():
             return
-        state = term, self._book.policy.epoch
+        state = term, self._book.policy.epoch, self._catalog.streams
         if state == self._checked and asyncio.get_running_loop().time() < self._due_at:
             return
         self._checked = state
@@ -70,31 +78,28 @@ class ConsumerCheck:
 
     async def _check(self) -> None:
         await self._catalog.lead()
-        stream = await self._stream.find()
-        if stream is None:
-            return
-        failure = None
-        for consumer in sorted(await self._stream.consumers(stream)):
-            try:
-                await self._check_consumer(stream, consumer)
-            except MeshfoldError as error:
-                # A consumer on an offline server must not prevent the others from being checked.
-                failure = error
-        if failure is not None:
-            raise failure
+        await _try_all(self._check_stream, [own.stream for own in self._streams.in_use()])
 
-    async def _check_consumer(self, stream: str, consumer: str) -> None:
-        reader = self._stream.reader_of(consumer)
-        if reader is None or ">" in _readable(self._book.grants_of(reader)):
+    async def _check_stream(self, stream: StoreStream) -> None:
+        if (name := await stream.find()) is not None:
+            await _try_all(partial(self._check_consumer, stream, name), sorted(await stream.consumers(name)))
+
+    async def _check_consumer(self, stream: StoreStream, name: str, consumer: str) -> None:
+        reader = stream.reader_of(consumer)
+        rules = self._catalog.streams
+        if reader is None or (not rules.patterns and ">" in _readable(self._book.grants_of(reader))):
             return
-        subjects = await self._stream.consumer_subjects(stream, consumer)
+        subjects = await stream.consumer_subjects(name, consumer)
         # The address follows mesh, class and hash slot.
         addresses = sorted({subject.split(".", 4)[-1] for subject in subjects})
-        if _may_follow(self._book.grants_of(reader), addresses):
+        has_moved = any(
+            rules.of_matches(address) != {stream.alias} for address in addresses if address != ">"
+        )
+        if not has_moved and _may_follow(self._book.grants_of(reader), addresses):
             return
         # A voter that has just started does not have the log's grants in its grant store yet.
-        if not _may_follow(self._valid_in_log(reader), addresses):
-            await self._stream.delete_consumer(stream, consumer)
+        if has_moved or not _may_follow(self._valid_in_log(reader), addresses):
+            await stream.delete_consumer(name, consumer)
 
     def _valid_in_log(self, reader: bytes) -> list[Grant]:
         member = self._log.state.values.get(MEMBERS + reader.hex())
@@ -106,6 +111,18 @@ class ConsumerCheck:
             for grant in logged_grants(self._log, Identity.parse(member.value).node_pub)
             if now_ms <= grant.not_after_ms + SKEW_MS and not is_revoked(grant, self._book.policy.revoked)
         ]
+
+
+async def _try_all(check: Callable[[T], Awaitable[None]], items: list[T]) -> None:
+    """Raise an error only at the end, so that an offline server does not prevent the other checks."""
+    failure = None
+    for item in items:
+        try:
+            await check(item)
+        except MeshfoldError as error:
+            failure = error
+    if failure is not None:
+        raise failure
 
 
 def _readable(grants: list[Grant]) -> set[str]:

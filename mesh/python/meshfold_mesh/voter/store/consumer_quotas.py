@@ -10,11 +10,14 @@ import asyncio
 import contextlib
 from typing import Final
 
+from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.protocol.limits import READERS
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_security import Identity
 
 __all__ = ("ConsumerQuotas",)
@@ -27,9 +30,12 @@ LIST_S: Final = 1.0
 class ConsumerQuotas:
     """The consumers of each node, as far as this voter knows them."""
 
-    def __init__(self, stream: StoreStream, directory: Directory, budgets: Budgets) -> None:
+    def __init__(
+        self, catalog: StoreCatalog, streams: StoreStreams, directory: Directory, budgets: Budgets
+    ) -> None:
         self._directory = directory
-        self._stream = stream
+        self._catalog = catalog
+        self._streams = streams
         self._names: set[str] = set()
         self._budgets = budgets
         self._budget = budgets.create(READERS)
@@ -37,16 +43,16 @@ class ConsumerQuotas:
         self._listed_at = -LIST_S
         self._lock = asyncio.Lock()
 
-    async def admit(self, stream: str, reader: Identity, inbox: str) -> None:
+    async def admit(self, reader: Identity, inbox: str) -> None:
         """Count a consumer that is about to be created.
 
         :raises WouldBlock: if the node is at its quota
         """
-        name = self._stream.consumer_name(reader.tag, inbox)
+        name = StoreStream.consumer_name(reader.tag, inbox)
         if self._is_list_due(reader):
             async with self._lock:
                 if self._is_list_due(reader):
-                    await self._list(stream)
+                    await self._list()
         if name in self._names:
             return
         self._budget.charge(reader.name)
@@ -57,11 +63,15 @@ class ConsumerQuotas:
         is_old = asyncio.get_running_loop().time() - self._listed_at >= LIST_S
         return self._admitted >= LIST_AFTER or (is_old and not self._budget.has_room(reader.name))
 
-    async def _list(self, stream: str) -> None:
+    async def _list(self) -> None:
         # A cluster with an offline server may be unable to list them. The current count then applies.
         with contextlib.suppress(MeshfoldError):
-            self._names = await self._stream.consumers(stream)
-            tags = filter(None, map(self._stream.reader_of, self._names))
+            heads = self._catalog.heads()
+            listed = await all_of(
+                self._streams.named(own.alias).stream.consumers(own.stream) for own in heads
+            )
+            self._names = set[str]().union(*listed)
+            tags = filter(None, map(StoreStream.reader_of, self._names))
             self._budget = self._budgets.create(READERS)
             for tag in tags:
                 self._budget.add(self._directory.name_of(tag))

@@ -38,7 +38,7 @@ from meshfold_mesh.voter.state.credential_renewal import is_revoked
 from meshfold_mesh.voter.state.rules_log import RULES_KEY
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.store_catalog import GROUPS_RECORD, GroupMembership, GroupsRecord, StoreCatalog
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import matches
 
@@ -63,14 +63,14 @@ class GroupMembers:
         handlers: Handlers,
         log: RaftLog,
         catalog: StoreCatalog,
-        stream: StoreStream,
+        streams: StoreStreams,
         quotas: RecordQuotas,
     ) -> None:
         self._fingerprint = fingerprint
         self._clock = clock
         self._book = book
         self._catalog = catalog
-        self._stream = stream
+        self._streams = streams
         self._quotas = quotas
         self._changing = asyncio.Lock()
         #: set when a permission may have ended
@@ -131,7 +131,7 @@ class GroupMembers:
     async def _groups(self, sender: Identity, query: GroupsQuery) -> WriterGroups:
         address = Address.parse(query.route)
         await self._catalog.lead()
-        head = self._catalog.head()
+        head = self._catalog.head_of(address.text)
         # The reader may have noticed a new policy before `_end_all` has.
         record = await self._end_lost(address, query.writer)
         groups = [
@@ -148,10 +148,10 @@ class GroupMembers:
     async def _end_lost(self, address: Address, tag: bytes) -> GroupsRecord | None:
         """End the memberships for which a writer has no permission any more, and return its record."""
         record = self._catalog.groups(address.text, tag)
-        head = self._catalog.head()
+        head = self._catalog.head_of(address.text)
         if record is None or head is None or not self._lost(address, tag, record):
             return record
-        end_ns = (await self._stream.info(head.stream)).now_ns + GRACE_NS
+        end_ns = (await self._streams.named(head.alias).stream.info(head.stream)).now_ns + GRACE_NS
         async with self._changing:
             if (record := self._catalog.groups(address.text, tag)) is not None:
                 lost = self._lost(address, tag, record)

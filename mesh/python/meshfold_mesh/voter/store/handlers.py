@@ -79,8 +79,15 @@ from meshfold_mesh.protocol.store import (
     TrimResponse,
     Writer,
 )
-from meshfold_mesh.protocol.store_check import DURABLE_CHECK, CheckResponse, CheckStream, MirrorState
+from meshfold_mesh.protocol.store_check import (
+    DURABLE_CHECK,
+    CheckedStream,
+    CheckResponse,
+    CheckStream,
+    MirrorState,
+)
 from meshfold_mesh.protocol.stored_chunks import DURABLE_CHUNK, ChunkWriter, FetchChunk, chunk_id
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
@@ -99,11 +106,8 @@ from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.losses import StoreLosses
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.retention_check import check_retention
-from meshfold_mesh.voter.store.retirements import RetirementWriter
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.schemas import description_of, has_room_for
-from meshfold_mesh.voter.store.scrubber import Scrubber
-from meshfold_mesh.voter.store.statement_writer import StatementWriter
 from meshfold_mesh.voter.store.store_catalog import (
     ROUTE_RECORD,
     WRITER_RECORD,
@@ -111,10 +115,11 @@ from meshfold_mesh.voter.store.store_catalog import (
     is_compacted,
 )
 from meshfold_mesh.voter.store.stream import StoreStream
-from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
+from meshfold_mesh.voter.store.stream_changes import StreamChanges
+from meshfold_mesh.voter.store.stream_monitor import StreamMonitor, rules_changed
+from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
 from meshfold_mesh.voter.store.usage import RouteUsage
-from meshfold_mesh.voter.store.voter_entries import VoterEntries
 from meshfold_security import Identity
 from meshfold_security.leadership import check_leadership
 from meshfold_security.stored import Attestation
@@ -167,26 +172,23 @@ class StoreHandlers:
             self._catalog, self._usage, self._counted_seq, self._request_work, writers
         )
         self._supersessions = SupersessionRecords(log, self._quotas, self._stored.expired_ns)
-        self._stream = StoreStream(me, connection)
-        self.backlog_times = BacklogTimes(self._catalog, self._stream, self._stored)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
-        entries = VoterEntries(me, trust, sealing, self._catalog, self._stream)
-        self._monitor = StreamMonitor(
+        self._streams = StoreStreams(
             me=me,
             trust=trust,
+            sealing=sealing,
             connection=connection,
             diagnostics=diagnostics,
             catalog=self._catalog,
-            stream=self._stream,
             revocations=self._revocations,
-            retirements=RetirementWriter(me, trust, self._catalog, entries, self._revocations),
-            statements=StatementWriter(me, self._catalog, self._supersessions, writers, entries),
+            supersessions=self._supersessions,
+            writers=writers,
         )
-        self.losses = StoreLosses(self._catalog, self._monitor, self._usage)
-        self._scrubber = Scrubber(me, connection, diagnostics.problems, self._monitor, self._stream)
-        self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
-        self._consumers = ConsumerQuotas(self._stream, trust.directory, me.budgets)
-        self._gauge = CapacityProbe(diagnostics.problems, self._catalog, self._monitor, self._stream)
+        self.backlog_times = BacklogTimes(self._catalog, self._streams, self._stored)
+        self.losses = StoreLosses(self._catalog, self._streams, self._usage)
+        self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._streams)
+        self._consumers = ConsumerQuotas(self._catalog, self._streams, trust.directory, me.budgets)
+        self._gauge = CapacityProbe(diagnostics.problems, self._catalog, self._streams)
         self._declarations = DeclarationHandlers(
             book=trust.book,
             directory=trust.directory,
@@ -196,8 +198,9 @@ class StoreHandlers:
             quotas=self._quotas,
             request_work=self._request_work,
         )
-        LimitHandlers(handlers, self._catalog, self._monitor, self._gauge)
-        ChangeHandlers(handlers, self._monitor)
+        self.stream_changes = StreamChanges(self._catalog, self._declarations.changing)
+        LimitHandlers(handlers, self._catalog, self._streams, self._gauge)
+        ChangeHandlers(handlers, self._catalog, self._streams)
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_DRY_RUN, self.dry_run)
         handlers.serve(DURABLE_FOLLOW, self.follow)
@@ -222,7 +225,7 @@ class StoreHandlers:
             handlers=handlers,
             log=log,
             catalog=self._catalog,
-            stream=self._stream,
+            streams=self._streams,
             quotas=self._quotas,
         )
         self._tasks = ConsumerRecords(
@@ -236,9 +239,12 @@ class StoreHandlers:
             stored=self._stored,
             catalog=self._catalog,
             supersessions=self._supersessions,
-            store_statement=self._monitor.store_statement,
+            store_statement=lambda address: self._monitor(address).store_statement(address),
             request_work=self._request_work,
         )
+
+    def _monitor(self, address: str) -> StreamMonitor:
+        return self._streams.of(address).monitor
 
     async def tasks(self) -> list[ListedTask]:
         """See `ConsumerRecords.all`."""
@@ -251,7 +257,7 @@ class StoreHandlers:
         :raises WiringError: if the mirror is not declared
         :raises TooLarge: see `SupersessionRecords.add`
         """
-        async with self._monitor.checked(mirror.text) as ledger:
+        async with self._monitor(mirror.text).checked(mirror.text) as ledger:
             if mirror.text not in ledger.routes:
                 raise WiringError(f"{mirror.short} has no declaration", item=mirror.short)
             now_ns = self._me.clock.now_ms() * 10**6
@@ -272,27 +278,27 @@ class StoreHandlers:
         return [address for address, task in tasks.items() if task is not None and self._tasks.has_task(task)]
 
     def start(self, scope: Scope) -> None:
-        """From now on, manage the stream whenever this voter leads."""
+        """From now on, manage the streams whenever this voter leads."""
 
         def on_failure(name: str, error: BaseException) -> None:
             scope.report(name, f"{name} has failed: {error_text(error)}; see the log, and restart this voter")
 
-        scope.defer(self._monitor.leave)
+        scope.defer(self._streams.leave)
         self._revocations.start(scope)
         self._groups.start(scope)
         # These tasks read whatever any writer has stored. If their failure stopped the node, a single entry
         # could crash every voter on every start.
         reading = scope.child("stream", on_failure=on_failure)
-        reading.spawn("keeping durable routes", self._monitor.run())
-        reading.spawn("checking stored entries", self._scrubber.run())
+        reading.spawn("managing the streams", self._streams.run(reading))
         reading.spawn("measuring the store", self._gauge.run())
         reading.spawn(
-            "checking retention", check_retention(self._me.clock, self._diagnostics.problems, self._monitor)
+            "checking retention", check_retention(self._me.clock, self._diagnostics.problems, self._streams)
         )
 
     def on_policy(self) -> None:
         """Record the time of new revocations, and where the stream ends at that time."""
-        self._monitor.is_check_due = True
+        for own in self._streams.in_use():
+            own.monitor.is_check_due = True
         self._revocations.notice()
         self._groups.due.set()
 
@@ -317,8 +323,8 @@ class StoreHandlers:
         # A schema is evicted only if the ledger is recent enough to tell that no entry uses it.
         stored = self._catalog.route(text)
         is_full = stored is not None and not has_room_for({*stored.schemas, query.description})
-        may_evict = is_full and await self._monitor.count_until_now()
-        async with self._monitor.checked(text) as ledger, self._declarations.changing:
+        may_evict = is_full and await self._monitor(text).count_until_now()
+        async with self._monitor(text).checked(text) as ledger, self._declarations.changing:
             known = self._catalog.declaration(text)
             if known is not None:
                 self._check_writers(sender, text)
@@ -337,6 +343,9 @@ class StoreHandlers:
                 (f"writer/{text}/{sender.tag.hex()}", WRITER_RECORD.encode(writer)),
             ):
                 await self._catalog.put_route(text, record)
+                # Checked after the write, which follows any rules that were still being saved.
+                if self._catalog.streams.of(text) != ledger.head.alias:
+                    raise rules_changed()
                 ledger.routes[text] = record
                 earlier = list(self._catalog.writers(text))
                 await self._catalog.put_writer(text, sender.tag, writer)
@@ -350,7 +359,7 @@ class StoreHandlers:
                 schema_id=query.large_schema_id or identity_of(parse_description(query.description)),
                 secrecy=record.secrecy,
                 retention=record.retention,
-                quota=ledger.quota(account_of(text, sender.name)),
+                quota=self._streams.quota(ledger, account_of(text, sender.name)),
                 last_row_ms=ledger.usage(text).recorded.last_row(sender.tag)[1],
                 last_run=ledger.last_run(text, sender.tag),
                 previous_run=ledger.usage(text).previous_runs.get(sender.tag, (0, 0)),
@@ -379,13 +388,14 @@ class StoreHandlers:
     async def follow(self, sender: Identity, query: FollowRoutes) -> FollowResponse:
         """Handle `durable_follow`: create a consumer for a node that owns the routes or may read them."""
         addresses = {Address.parse(route) for route in query.routes}
-        head = self._catalog.head()
-        name = await self._stream.find_promptly(None if head is None else head.stream)
+        stream, monitor, _ = self._streams.named(self._catalog.streams.require_one(addresses))
+        head = self._catalog.head(stream.alias)
+        name = await stream.find_promptly(None if head is None else head.stream)
         if name is None or (head is not None and name != head.stream):
-            async with self._monitor.checked(None) as ledger:
+            async with monitor.checked(None) as ledger:
                 name = ledger.head.stream
         if query.replaces:
-            await self._stream.discard_pull_consumer(name, sender.tag, query.replaces)
+            await stream.discard_pull_consumer(name, sender.tag, query.replaces)
         states: dict[str, RouteState] = {}
         for address in sorted(addresses, key=str):
             await self._stored.charge(sender, address)
@@ -405,9 +415,9 @@ class StoreHandlers:
         if query.has_own_entries and all(self._is_only_writer(sender, address) for address in addresses):
             supersessions = self._supersessions.of(addresses)
             return FollowResponse(0, since_ns, states, supersessions=supersessions, is_bypassed=True)
-        subjects = self._subjects_of(query, sorted(addresses, key=str))
+        subjects = self._subjects_of(stream, query, sorted(addresses, key=str))
         await self._request_work.throttle(sender, len(subjects))
-        created = await self._consume(name, sender, query, subjects, since_ns)
+        created = await self._consume(stream, name, sender, query, subjects, since_ns)
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return msgspec.structs.replace(
             created,
@@ -421,8 +431,8 @@ class StoreHandlers:
         is_known = self._catalog.leading_term() is not None and not address.placeholders
         return is_known and self._catalog.writers(address.text).keys() <= {node.tag.hex()}
 
-    def _subjects_of(self, query: FollowRoutes, addresses: list[Address]) -> list[str]:
-        subjects = self._connection.subjects
+    def _subjects_of(self, stream: StoreStream, query: FollowRoutes, addresses: list[Address]) -> list[str]:
+        subjects = stream.subjects
         if query.index is not None:
             return [subjects.index(query.index, address.pattern) for address in addresses]
         filtered: dict[str, None] = {}
@@ -435,10 +445,15 @@ class StoreHandlers:
         return list(filtered)
 
     async def _consume(
-        self, name: str, sender: Identity, query: FollowRoutes, subjects: list[str], since_ns: int
+        self,
+        stream: StoreStream,
+        name: str,
+        sender: Identity,
+        query: FollowRoutes,
+        subjects: list[str],
+        since_ns: int,
     ) -> FollowResponse:
         """Create the consumer of a query. Return the part of the response that describes it."""
-        stream = self._stream
         if query.first_seq:
             seq = await stream.start_at(name, query.first_seq, since_ns)
             from_ns = since_ns
@@ -447,7 +462,7 @@ class StoreHandlers:
         end_seq = await stream.end_seq(name, subjects, seq, from_ns)
 
         async def create(token: str, *, pulled: bool) -> FollowResponse:
-            await self._consumers.admit(name, sender, token)
+            await self._consumers.admit(sender, token)
             backlog = await stream.consume(
                 name, sender.tag, token, subjects, seq=seq, since_ns=from_ns, pulled=pulled
             )
@@ -463,8 +478,9 @@ class StoreHandlers:
 
     async def release(self, sender: Identity, query: ReleaseConsumer) -> Empty:
         """Handle `durable_release`. As with `pull`, a node reaches only its own consumers."""
-        if (head := self._catalog.head()) is not None:
-            await self._stream.discard_pull_consumer(head.stream, sender.tag, query.inbox)
+        for head in self._catalog.heads():
+            stream = self._streams.named(head.alias).stream
+            await stream.discard_pull_consumer(head.stream, sender.tag, query.inbox)
         return NOTHING
 
     async def pull(self, sender: Identity, query: PullEntries) -> Empty:
@@ -472,7 +488,7 @@ class StoreHandlers:
 
         The name of a consumer has the tag of its reader, so a node reaches only its own.
         """
-        await self._stream.pull(sender.tag, query)
+        await self._streams.named(DEFAULT_STREAM).stream.pull(sender.tag, query)
         return NOTHING
 
     async def chunk(self, sender: Identity, query: FetchChunk) -> ChunkWriter:
@@ -484,26 +500,27 @@ class StoreHandlers:
         address = Address.parse(query.chunk.route)
         chunk = query.chunk
         decision = authorize(self._trust.book, sender, address, Reference.parse(chunk.reference))
-        head = self._catalog.head()
+        head = self._catalog.head_of(address.text)
         writer = self._catalog.writer(address.text, query.producer)
         if head is None or writer is None or decision.limits:
             raise PayloadGone(f"the store has no payload for {sender.name}", event="", route=address.short)
         if chunk.number == INDEX and not chunk.offset:
             self._diagnostics.audit.record(sender.name, "open payload", address.short, True, chunk.reference)
-        subject = self._connection.subjects.chunk(chunk_id(query.producer, chunk), address)
-        await self._stream.send_message(
+        stream = self._streams.named(head.alias).stream
+        subject = stream.subjects.chunk(chunk_id(query.producer, chunk), address)
+        await stream.send_message(
             head.stream, subject, query.after, f"{self._connection.subjects.inbox(sender.tag)}.{query.inbox}"
         )
         return ChunkWriter(writer.identity)
 
     def _usage(self, address: str) -> RouteUsage:
-        if (ledger := self._monitor.current) is not None and address in ledger.routes:
+        if (ledger := self._monitor(address).current) is not None and address in ledger.routes:
             return ledger.usage(address)
-        head = self._catalog.head()
+        head = self._catalog.head_of(address)
         return self._catalog.usage(address, "" if head is None else head.generation)
 
-    def _counted_seq(self) -> int:
-        progress = self._monitor.current or self._catalog.head()
+    def _counted_seq(self, address: str) -> int:
+        progress = self._monitor(address).current or self._catalog.head_of(address)
         return 0 if progress is None else progress.counted.seq
 
     async def state(self, sender: Identity, query: RouteStateQuery) -> RouteStateResponse:
@@ -512,16 +529,18 @@ class StoreHandlers:
         await self._stored.charge(sender, address)
         await self._catalog.lead()
         if query.losses:
-            await self.losses.require_counted()
+            await self.losses.require_counted(address.pattern)
             return self._stored.with_losses(address)
+        if query.layout:
+            self._catalog.streams.require_one([address])
         state = self._stored.state(address.text, layout=query.layout)
         if query.layout and state is not None and state.is_incomplete:
             # A history should not report a gap for entries that have only not been counted again yet.
-            await self._monitor.wait_until_counted()
+            await self._monitor(address.pattern).wait_until_counted()
             state = self._stored.state(address.text, layout=True)
         gap_after = None if address.placeholders else query.gap_after
         if state is not None and gap_after is not None and gap_after >= state.expired_seq:
-            self._scrubber.suspect(address.text)
+            self._streams.of(address.text).scrubber.suspect(address.text)
         if state is None or not query.site or address.placeholders:
             return RouteStateResponse(state)
         usage = self._usage(address.text)
@@ -567,8 +586,8 @@ class StoreHandlers:
 
     async def generation(self, sender: Identity, query: GenerationQuery) -> Generation:
         """Handle `durable_generation`."""
-        ledger = await self._monitor.ledger()
-        quota = ledger.quota(account_of(query.route, sender.name))
+        ledger = await self._monitor(query.route).ledger()
+        quota = self._streams.quota(ledger, account_of(query.route, sender.name))
         return Generation(ledger.head.generation, quota, ledger.attester.attested_seq(ledger.saved_seq))
 
     async def check(self, sender: Identity, query: CheckStream) -> CheckResponse:
@@ -578,12 +597,20 @@ class StoreHandlers:
         counted.
         """
         lost = list[str]()
-        await self._monitor.check()
-        ledger = await self._monitor.ledger()
-        ledger.attester.is_due = True
-        head = ledger.head
-        counted = ledger.counted
+        streams: dict[str, CheckedStream] = {}
+        ledgers: dict[str, Ledger] = {}
+        await self._catalog.lead()
+        rules = self._catalog.streams
+        aliases = {own.stream.alias for own in self._streams.in_use()}
+        aliases.update(map(rules.of, [*query.mirrors, *(entry.route for entry in query.entries)]))
+        for alias in sorted(aliases):
+            monitor = self._streams.named(alias).monitor
+            await monitor.check()
+            ledger = ledgers[alias] = await monitor.ledger()
+            ledger.attester.is_due = True
+            streams[ledger.head.generation] = CheckedStream(ledger.counted.seq, ledger.saved_seq)
         for entry in query.entries:
+            ledger = ledgers[rules.of(entry.route)]
             if entry.route not in lost and await ledger.lacks(entry.route, entry.seq, entry.digest):
                 lost.append(entry.route)
         routes = [entry.route for entry in query.entries] + [
@@ -591,8 +618,11 @@ class StoreHandlers:
             for route in query.mirrors
             if self._trust.book.probe(sender.tag, Action.OWN, parse_address(route)).allowed
         ]
-        mirrors = {route: self._mirror_state(ledger, route, sender) for route in dict.fromkeys(routes)}
-        return CheckResponse(head.generation, lost, counted.seq, ledger.saved_seq, mirrors)
+        mirrors = {
+            route: self._mirror_state(ledgers[rules.of(route)], route, sender)
+            for route in dict.fromkeys(routes)
+        }
+        return CheckResponse(streams, lost, mirrors)
 
     def _mirror_state(self, ledger: Ledger, address: str, writer: Identity) -> MirrorState:
         tombstone = self._catalog.tombstone(address, writer.tag)
@@ -605,7 +635,7 @@ class StoreHandlers:
         """Handle `durable_prove`: the writer of an entry, and the attestation that should name it."""
         address = Address.parse(query.route)
         await self._catalog.lead()
-        ledger = await self._monitor.ledger()
+        ledger = await self._monitor(address.text).ledger()
         writer = self._catalog.writer(address.text, query.producer)
         if not query.seq and (voter := self._catalog.voter(query.producer)) is not None:
             return Proof("none", writer, voter=voter.identity)
@@ -624,10 +654,11 @@ class StoreHandlers:
         name = ledger.head.stream
         signed = ledger.signed.seq
         after = query.after
-        subject = self._connection.subjects.attestations(writer.tag, address)
+        stream, monitor, _ = self._streams.named(ledger.head.alias)
+        subject = stream.subjects.attestations(writer.tag, address)
         signers = self._catalog.signers()
         for _ in range(SEARCH_MAX):
-            message = await self._stream.message(name, seq=after + 1, next_by_subj=subject)
+            message = await stream.message(name, seq=after + 1, next_by_subj=subject)
             if message is None or message.seq <= after:
                 break
             after = message.seq
@@ -638,13 +669,13 @@ class StoreHandlers:
                     break
                 if attestation.last_seq >= query.seq:
                     is_saved = message.seq <= ledger.saved_seq
-                    self._monitor.is_save_due |= query.is_urgent and not is_saved
+                    monitor.is_save_due |= query.is_urgent and not is_saved
                     return Proof("found", attestation=attestation.raw, is_saved=is_saved)
         else:
             return Proof("more", after=after)
         if query.seq < (floor_seq := ledger.usage(address.text).floor_seq):
             return Proof("expired", after=floor_seq - 1)
-        pending = signed < query.seq <= (await self._stream.info(name)).state.last_seq
+        pending = signed < query.seq <= (await stream.info(name)).state.last_seq
         if pending and query.digest:
             pending = not await ledger.lacks(address.text, query.seq, query.digest)
         return Proof("pending" if pending else "none")
@@ -655,7 +686,7 @@ class StoreHandlers:
         :raises WiringError: if the route holds events, which only its retention removes
         """
         address = Address.parse(query.route).text
-        async with self._monitor.checked(address) as ledger:
+        async with self._monitor(address).checked(address) as ledger:
             record = ledger.routes.get(address)
             is_latest = record is not None and has_snapshots(record.delivery)
             if record is not None and not (is_latest or is_compacted(address, record)):
@@ -693,7 +724,7 @@ class StoreHandlers:
         state = self._stored.state(address.text)
         if state is None or address.placeholders:
             raise WiringError(f"{address.short} has no declaration", item=address.short)
-        await self._monitor.remove_route(address.text)
+        await self._monitor(address.text).remove_route(address.text)
         return PurgeResponse(address.short, state.events, state.size_bytes)
 
     async def tombstone(self, sender: Identity, query: TombstoneQuery) -> TombstoneResponse:
@@ -704,20 +735,5 @@ class StoreHandlers:
         return TombstoneResponse(self._catalog.tombstone(address, sender.tag), is_declared)
 
     async def store(self, sender: Identity, query: Empty) -> StoreSummary:
-        """Handle `durable_store`: the stream's settings and size."""
-        name = await self._stream.find()
-        head = self._catalog.head()
-        routes = len(self._catalog.index)
-        losses = head.losses if head else 0
-        if name is None:
-            return StoreSummary(routes, losses)
-        info = await self._stream.info(name)
-        return StoreSummary(
-            routes,
-            losses,
-            stream=name,
-            replicas=info.settings.num_replicas,
-            max_bytes=info.settings.max_bytes,
-            size_bytes=info.state.size_bytes,
-            offline=tuple(info.offline_replicas),
-        )
+        """Handle `durable_store`: the settings and sizes of the streams."""
+        return await self._streams.summary()

@@ -68,6 +68,7 @@ class Ledger:
         diagnostics: Diagnostics,
         catalog: StoreCatalog,
         stream: StoreStream,
+        quotas: Quotas,
         revocations: RevocationTimes,
         head: StreamHead,
         term: int,
@@ -77,9 +78,17 @@ class Ledger:
         self._stream = stream
         self.head = head
         self.term = term
-        self.routes = catalog.routes()
+        self.routes = catalog.routes(head.alias)
+        self.quotas = quotas
+        charges = quotas.open(head.alias, catalog.capacity_bytes(), catalog.fixed_quotas())
         self._usages = RouteUsages(
-            subjects, catalog, stream, head, self.routes, lambda: self._settled.counted
+            subjects=subjects,
+            catalog=catalog,
+            stream=stream,
+            head=head,
+            routes=self.routes,
+            charges=charges,
+            settled=lambda: self._settled.counted,
         )
         self.purger = self._usages.purger
         #: the last message that was counted, and the last one up to which all attestations are stored
@@ -142,7 +151,7 @@ class Ledger:
 
         The next leader notices a loss only up to here.
         """
-        head = self._catalog.head()
+        head = self._catalog.head(self.head.alias)
         return head.counted.seq if head is not None and head.generation == self.head.generation else 0
 
     def usage(self, address: str) -> RouteUsage:
@@ -153,18 +162,13 @@ class Ledger:
         """See `RouteUsages.changed_since`."""
         return self._usages.changed_since(change)
 
-    @property
-    def quotas(self) -> Quotas:
-        """What each node uses, and may use."""
-        return self._usages.quotas
-
     def quota(self, node: str) -> Quota:
         """What a node needs to stay within its quota."""
         quotas = self.quotas
         return Quota(
             self.head.generation,
             self.counted.seq,
-            quotas.used[member_of(node)],
+            quotas.used_bytes(member_of(node)),
             quotas.limit_bytes(member_of(node)),
             quotas.credit_bytes,
         )
@@ -463,7 +467,7 @@ class Ledger:
         asked_ms = self._clock.now_ms()
         info = await self._stream.info(self.head.stream)
         self._broker_offset_ms = info.now_ns // 10**6 - self._clock.mono_ms()
-        self.quotas.stream_limit_bytes = max(0, info.settings.max_bytes or 0)
+        self._usages.charges.limit_bytes = max(0, info.settings.max_bytes or 0)
         self._times.observe(info, asked_ms, self._clock.now_ms())
         self._times.reach(counted.seq)
         return info

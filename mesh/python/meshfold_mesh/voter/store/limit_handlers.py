@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import structs
 
+from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.call import Empty
@@ -24,11 +25,12 @@ from meshfold_mesh.protocol.store import (
     SetRetention,
     StoreUsage,
 )
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
-from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
+from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_security import Identity
 
 __all__ = ("LimitHandlers",)
@@ -45,11 +47,11 @@ class LimitHandlers:
         self,
         handlers: Handlers,
         catalog: StoreCatalog,
-        monitor: StreamMonitor,
+        streams: StoreStreams,
         gauge: CapacityProbe,
     ) -> None:
         self._catalog = catalog
-        self._monitor = monitor
+        self._streams = streams
         self._gauge = gauge
         handlers.serve(DURABLE_QUOTA, self.quota)
         handlers.serve(DURABLE_USAGE, self.usage)
@@ -58,27 +60,29 @@ class LimitHandlers:
 
     async def quota(self, sender: Identity, query: GenerationQuery) -> Quota:
         """Handle `durable_quota`, for a writer whose credit is used up."""
-        ledger = await self._monitor.ledger()
+        ledger = await self._streams.of(query.route).monitor.ledger()
         if not ledger.quotas.measured_bytes:
             await self._gauge.measure_if_due(ledger)
-        return ledger.quota(account_of(query.route, sender.name))
+        return self._streams.quota(ledger, account_of(query.route, sender.name))
 
     async def usage(self, sender: Identity, query: Empty) -> StoreUsage:
         """Handle `durable_usage`: the nodes that use most, and all with a fixed quota."""
-        ledger = await self._monitor.ledger()
+        ledger, *_ = await all_of(own.monitor.ledger() for own in self._streams.in_use())
         await self._gauge.measure_if_due(ledger)
         quotas = ledger.quotas
-        largest = heapq.nlargest(LISTED_MAX, sorted(quotas.used), key=quotas.used.__getitem__)
+        used = quotas.used
+        largest = heapq.nlargest(LISTED_MAX, sorted(used), key=used.__getitem__)
         nodes = [_usage_of(quotas, node) for node in dict.fromkeys((*largest, *quotas.fixed))]
-        return StoreUsage(quotas.pool_bytes, quotas.used.total(), nodes)
+        return StoreUsage(quotas.pool_bytes, used.total(), nodes)
 
     async def set_quota(self, sender: Identity, query: SetQuota) -> NodeUsage:
         """Handle `durable_set_quota`. This removes no events.
 
         :raises TooLarge: if the fixed quotas would not fit into the store, or be too many
         """
-        await self._gauge.measure_if_due(await self._monitor.ledger())
-        async with self._monitor.checked(None) as ledger:
+        monitor = self._streams.named(DEFAULT_STREAM).monitor
+        await self._gauge.measure_if_due(await monitor.ledger())
+        async with monitor.checked(None) as ledger:
             quotas = ledger.quotas
             fixed = {node: size_bytes for node, size_bytes in quotas.fixed.items() if node != query.node}
             if query.size_bytes is not None:
@@ -103,7 +107,7 @@ class LimitHandlers:
         address = Address.parse(query.route)
         await self._catalog.lead()
         _check_retention_is_settable(address, self._catalog)
-        async with self._monitor.checked(address.text) as ledger:
+        async with self._streams.of(address.text).monitor.checked(address.text) as ledger:
             _check_retention_is_settable(address, self._catalog)
             known = ledger.routes[address.text]
             retention = Retention(*structs.astuple(query.retention or known.retention))
@@ -118,7 +122,7 @@ class LimitHandlers:
 
 
 def _usage_of(quotas: Quotas, node: str) -> NodeUsage:
-    return NodeUsage(node, quotas.used[node], quotas.limit_bytes(node), node in quotas.fixed)
+    return NodeUsage(node, quotas.used_bytes(node), quotas.limit_bytes(node), node in quotas.fixed)
 
 
 def _check_retention_is_settable(address: Address, catalog: StoreCatalog) -> None:

@@ -66,14 +66,14 @@ class StoredRoutes:
     """Reads this voter's records, which may be stale unless the voter leads.
 
     :param usage: returns what the route with an address has in the stream
-    :param counted_seq: returns the last message that all usages include
+    :param counted_seq: returns the last message of a route's stream that all its usages include
     """
 
     def __init__(
         self,
         catalog: StoreCatalog,
         usage: Callable[[str], RouteUsage],
-        counted_seq: Callable[[], int],
+        counted_seq: Callable[[str], int],
         request_work: RequestWork,
         expired_writers: ExpiredWriters,
     ) -> None:
@@ -119,8 +119,7 @@ class StoredRoutes:
 
     def with_losses(self, address: Address) -> RouteStateResponse:
         """Return the state of a route, with the events that it or its matches lack."""
-        head = self._catalog.head()
-        if head is None or not head.losses:
+        if not any(head.losses for head in self._catalog.heads()):
             return RouteStateResponse(self.state(address.text))
         texts = sorted(filter(self._catalog.route, self._catalog.index.matching(address.pattern)))
         lost = [
@@ -160,7 +159,7 @@ class StoredRoutes:
 
     def predates_loss(self, address: Address) -> bool:
         """Return whether a route, or any match, retains events from before the broker last lost data."""
-        head = self._catalog.head()
+        head = self._catalog.head_of(address.pattern)
         if head is None or not head.losses:
             return False
         return any(usage.recorded.has_rows_until(head.cleaned_ns) for usage in self._usages(address))
@@ -192,16 +191,16 @@ class StoredRoutes:
             state = structs.replace(state, is_incomplete=usage.lacks_expected)
         return structs.replace(
             state,
-            layout=self._layout(usage) if layout else None,
+            layout=self._layout(address, usage) if layout else None,
             expired_writers=[] if is_compacted(address, record) else self._expired_writers.of(address, usage),
         )
 
-    def _layout(self, usage: RouteUsage) -> RouteLayout:
-        head = self._catalog.head()
+    def _layout(self, address: str, usage: RouteUsage) -> RouteLayout:
+        head = self._catalog.head_of(address)
         extents = [(writer, *extent) for writer, ranges in usage.known_extents().items() for extent in ranges]
         if len(extents) > LISTED_EXTENTS_MAX:
             extents = [(b"", 1, usage.newest.seq)]
-        return RouteLayout("" if head is None else head.stream, self._counted_seq(), extents)
+        return RouteLayout("" if head is None else head.stream, self._counted_seq(address), extents)
 
     def page(self, query: ListRoutes, readable: Collection[str]) -> RoutePage:
         """Return the next routes that a query asks for.

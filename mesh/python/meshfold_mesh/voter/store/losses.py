@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import StoreUnavailable, WiringError
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.problem import ROUTES_LISTED_MAX, Problem, ProblemKind
 from meshfold_mesh.protocol.purge import PurgeResponse
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
-from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
+from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity
 
@@ -36,18 +37,17 @@ class StoreLosses:
     """
 
     def __init__(
-        self, catalog: StoreCatalog, monitor: StreamMonitor, usage: Callable[[str], RouteUsage]
+        self, catalog: StoreCatalog, streams: StoreStreams, usage: Callable[[str], RouteUsage]
     ) -> None:
         self._catalog = catalog
-        self._monitor = monitor
+        self._streams = streams
         self._usage = usage
 
     async def problems(self) -> list[Problem]:
         """Return a problem for each route that lacks events. Beyond a limit, routes are only counted."""
-        head = self._catalog.head()
-        if head is None or not head.losses:
+        if not (damaged := [head.alias for head in self._catalog.heads() if head.losses]):
             return []
-        await self._monitor.wait_until_counted()
+        await all_of(self._streams.named(alias).monitor.wait_until_counted() for alias in damaged)
         addresses = [address for address in self._addresses(None) if self._usage(address).lost_events]
         problems = list(map(self._problem, addresses[:ROUTES_LISTED_MAX]))
         if (more := len(addresses) - ROUTES_LISTED_MAX) > 0:
@@ -82,11 +82,12 @@ class StoreLosses:
             f" if that is not possible, accept the loss with `meshfold route purge {route} --lost --yes`",
         )
 
-    async def require_counted(self) -> None:
-        """Check the stream, and raise `StoreUnavailable` unless its losses are known after a short wait."""
-        await self._monitor.check()
-        if not await self._monitor.wait_until_counted():
-            raise _still_counting()
+    async def require_counted(self, pattern: str) -> None:
+        """Check the streams of a pattern, and raise `StoreUnavailable` unless their losses are known soon."""
+        for own in self._streams.in_use(pattern):
+            await own.monitor.check()
+            if not await own.monitor.wait_until_counted():
+                raise _still_counting()
 
     async def accept(self, route: Address | None) -> PurgeResponse:
         """Stop reporting the events that a route, its matches or all routes lack now. This removes nothing.
@@ -94,11 +95,15 @@ class StoreLosses:
         :raises WiringError: if no durable route matches
         :raises StoreUnavailable: if the voters have not counted the stream yet
         """
-        await self.require_counted()
-        async with self._monitor.checked(None) as ledger:
-            if not ledger.has_counted.is_set():
-                raise _still_counting()
-            if not (addresses := self._addresses(route)) and route is not None:
-                raise WiringError(f"{route.short} is not a durable route", item=route.short)
-            events = await ledger.accept_losses(addresses)
+        pattern = ">" if route is None else route.pattern
+        await self._catalog.lead()
+        await self.require_counted(pattern)
+        if not (addresses := self._addresses(route)) and route is not None:
+            raise WiringError(f"{route.short} is not a durable route", item=route.short)
+        events = 0
+        for own in self._streams.in_use(pattern):
+            async with own.monitor.checked(None) as ledger:
+                if not ledger.has_counted.is_set():
+                    raise _still_counting()
+                events += await ledger.accept_losses([text for text in addresses if text in ledger.routes])
         return PurgeResponse("all routes" if route is None else route.short, events, 0)

@@ -141,14 +141,16 @@ class Purger:
                     await self.purge(address)
                 except MeshfoldError as error:
                     self._added.set()
-                    problems.report(PROBLEM, f"expired events are not removed yet: {error}")
+                    problems.report(
+                        self._stream.problem(PROBLEM), f"expired events are not removed yet: {error}"
+                    )
                     await asyncio.sleep(retry_s)
                     retry_s = min(2 * retry_s, RETRY_S_MAX)
                 else:
-                    problems.clear(PROBLEM)
+                    problems.clear(self._stream.problem(PROBLEM))
                     retry_s = RETRY_S_MIN
                 finally:
                     if address in self._floors:
                         self._due[address] = None
         finally:
-            problems.clear(PROBLEM, stopped=True)
+            problems.clear(self._stream.problem(PROBLEM), stopped=True)

@@ -1,6 +1,6 @@
 """Store quotas: how many bytes each node may use. Nodes are identified by name.
 
-A node is *charged* for what it has in the stream. Its *quota* is half of the space that the other nodes leave
+A node is *charged* for what it has in the store. Its *quota* is half of the space that the other nodes leave
 free, or the `store` of its role. A node without a role has a small share. An operator can *fix* a quota
 instead, which reserves that space for the node.
 
@@ -20,7 +20,7 @@ from typing import Final
 from meshfold_core.budget import fair_share
 from meshfold_mesh.protocol.store import CREDIT_BYTES
 
-__all__ = ("Quotas",)
+__all__ = ("Charges", "Quotas")
 
 #: The credit is this fraction of the capacity.
 CREDIT_PARTS: Final = 32
@@ -28,29 +28,79 @@ CREDIT_PARTS: Final = 32
 UNMEASURED_BYTES: Final = CREDIT_PARTS * CREDIT_BYTES
 
 
-class Quotas:
-    """The quotas of one ledger.
+class Charges:
+    """What the nodes have in one stream, by one ledger.
 
-    :param measured_bytes: what the server can hold; 0 if that is not known
-    :param fixed: the fixed quotas by node
+    :param on_empty: called with a node that has nothing left there
+    """
+
+    def __init__(self, on_empty: Callable[[str], None]) -> None:
+        self._on_empty = on_empty
+        #: the limit that an operator has set on the stream; 0 if there is none
+        self.limit_bytes = 0
+        self.used: Counter[str] = Counter()
+        self.total_bytes = 0
+
+    def charge(self, node: str, size_bytes: int) -> None:
+        """Charge a node for a message."""
+        self.used[node] += size_bytes
+        self.total_bytes += size_bytes
+
+    def refund(self, sizes: Mapping[str, int]) -> None:
+        """Refund the bytes of removed messages to their nodes."""
+        for node, size_bytes in sizes.items():
+            self.charge(node, -size_bytes)
+            if not self.used[node]:
+                del self.used[node]
+                self._on_empty(node)
+
+
+class Quotas:
+    """The quotas of a store. Its streams share them, because they share the disks of the servers.
+
     :param by_rules: as `RulesLog.store_limit_bytes`
     """
 
-    def __init__(
-        self, measured_bytes: int, fixed: dict[str, int], by_rules: Callable[[str, int], tuple[int, bool]]
-    ) -> None:
+    def __init__(self, by_rules: Callable[[str, int], tuple[int, bool]]) -> None:
         self._by_rules = by_rules
+        #: what the server can hold; 0 if that is not known
+        self.measured_bytes = 0
+        #: the fixed quotas by node
+        self.fixed: dict[str, int] = {}
+        #: by alias: the charges of its newest ledger
+        self.streams: dict[str, Charges] = {}
+        self._overdrawn: Counter[str] = Counter()
+
+    def open(self, alias: str, measured_bytes: int, fixed: dict[str, int]) -> Charges:
+        """Return empty charges for a new ledger of a stream, and take the settings of the control log."""
         self.measured_bytes = measured_bytes
         self.fixed = fixed
-        #: the limit that an operator has set on the stream; 0 if there is none
-        self.stream_limit_bytes = 0
-        self.used: Counter[str] = Counter()
-        self._used_bytes = 0
-        self._overdrawn: Counter[str] = Counter()
+        # The ledger may count messages again.
+        self._overdrawn.clear()
+        self.streams[alias] = Charges(self._forget)
+        return self.streams[alias]
+
+    def _forget(self, node: str) -> None:
+        if not self.used_bytes(node):
+            del self._overdrawn[node]
+
+    @property
+    def used(self) -> Counter[str]:
+        """A copy of `used_bytes` for all nodes."""
+        return sum((charges.used for charges in self.streams.values()), Counter[str]())
+
+    def used_bytes(self, node: str) -> int:
+        """What a node has in the store."""
+        return sum(charges.used[node] for charges in self.streams.values())
+
+    @property
+    def stream_limit_bytes(self) -> int:
+        """The lowest limit of any stream, so that no node can fill one; 0 if none has a limit."""
+        return min((own.limit_bytes for own in self.streams.values() if own.limit_bytes), default=0)
 
     @property
     def capacity_bytes(self) -> int:
-        """What the stream can hold."""
+        """What the store can hold."""
         return self.stream_limit_bytes or self.measured_bytes or UNMEASURED_BYTES
 
     @property
@@ -66,26 +116,13 @@ class Quotas:
         """What a node may store beyond the last message that was counted."""
         return self.capacity_bytes // CREDIT_PARTS
 
-    def charge(self, node: str, size_bytes: int) -> None:
-        """Charge a node for a message."""
-        self.used[node] += size_bytes
-        self._used_bytes += size_bytes
-
-    def refund(self, sizes: Mapping[str, int]) -> None:
-        """Refund the bytes of removed messages to their nodes."""
-        for node, size_bytes in sizes.items():
-            self.charge(node, -size_bytes)
-            if not self.used[node]:
-                del self.used[node]
-                del self._overdrawn[node]
-
     def limit_bytes(self, node: str) -> int:
         """The quota of a node, as it is now."""
         if node in self.fixed:
             return self.fixed[node]
-        kept_free = sum(max(0, size_bytes - self.used[name]) for name, size_bytes in self.fixed.items())
+        kept_free = sum(max(0, size_bytes - self.used_bytes(name)) for name, size_bytes in self.fixed.items())
         pool_bytes = self.pool_bytes - kept_free
-        others_bytes = self._used_bytes - self.used[node]
+        others_bytes = sum(own.total_bytes - own.used[node] for own in self.streams.values())
         limit_bytes, is_stated = self._by_rules(node, self.pool_bytes)
         return min(
             limit_bytes,
@@ -97,7 +134,7 @@ class Quotas:
 
         Beyond the node's quota, the message is charged to its overdraft.
         """
-        if self.used[node] + size_bytes <= self.limit_bytes(node):
+        if self.used_bytes(node) + size_bytes <= self.limit_bytes(node):
             del self._overdrawn[node]
             return True
         if self._overdrawn[node] + size_bytes > 2 * self.credit_bytes + CREDIT_BYTES:

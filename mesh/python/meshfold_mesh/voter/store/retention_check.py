@@ -14,7 +14,7 @@ from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.store import Retention
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.store_catalog import is_compacted
-from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
+from meshfold_mesh.voter.store.streams import StoreStreams
 
 __all__ = ("check_retention",)
 
@@ -25,13 +25,12 @@ WARNINGS_MAX: Final = 8
 HEADROOM: Final = 1.2
 
 
-async def check_retention(clock: HybridClock, problems: Problems, monitor: StreamMonitor) -> None:
+async def check_retention(clock: HybridClock, problems: Problems, streams: StoreStreams) -> None:
     """Keep the warnings up to date while this voter leads, until cancelled."""
     reported = set[str]()
     while True:
         await asyncio.sleep(CHECK_S)
-        ledger = monitor.current
-        warnings = [] if ledger is None else list(_warnings(ledger, clock.now_ms() * 10**6))
+        warnings = list(_warnings(streams.ledgers, clock.now_ms() * 10**6))
         for subject, text, fix in warnings:
             problems.report(subject, text, fix=fix, severity="warning")
         current = {subject for subject, _, _ in warnings}
@@ -40,16 +39,16 @@ async def check_retention(clock: HybridClock, problems: Problems, monitor: Strea
         reported = current
 
 
-def _warnings(ledger: Ledger, now_ns: int) -> Iterator[tuple[str, str, str]]:
+def _warnings(ledgers: list[Ledger], now_ns: int) -> Iterator[tuple[str, str, str]]:
     shortened = sorted(
-        (held_s, address)
+        (held_s, address, record.retention)
+        for ledger in ledgers
         for address, record in ledger.routes.items()
         if (held_s := ledger.usage(address).shortened_to_s(record.retention, now_ns)) is not None
         and not is_compacted(address, record)
     )
-    for held_s, address in shortened[:WARNINGS_MAX]:
+    for held_s, address, retention in shortened[:WARNINGS_MAX]:
         route = Address.parse(address).short
-        retention = ledger.routes[address].retention
         text = (
             f"{route} holds only the last {duration_text(int(held_s * 1000))}, because it has reached its"
             f" size limit (it is retained {retention.text})"

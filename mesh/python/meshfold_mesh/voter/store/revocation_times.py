@@ -57,8 +57,8 @@ class RevocationTimes:
 
         Raises the same errors as `ControlLog.put`.
         """
-        head = self._catalog.head()
-        if head is None or self._catalog.leading_term() is None:
+        heads = self._catalog.heads()
+        if not heads or self._catalog.leading_term() is None:
             return
         saved = self._catalog.dated_revocations()
         seen_ms = self._seen_ms
@@ -66,6 +66,6 @@ class RevocationTimes:
             await self._catalog.put_revoked_ms(item, seen_ms[item])
         # The policy drops a revocation `ENDED_MS` after its grant has expired. Everything that remains to be
         # counted is newer than that.
-        if self._clock.now_ms() - head.after_ms < ENDED_MS // 2:
+        if self._clock.now_ms() - min(head.after_ms for head in heads) < ENDED_MS // 2:
             for item in sorted(saved - self._book.policy.revoked):
                 await self._catalog.remove_revoked_ms(item)

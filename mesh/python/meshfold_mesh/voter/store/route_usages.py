@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.protocol.store import StreamOffset, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.purger import Purger
-from meshfold_mesh.voter.store.quotas import Quotas
+from meshfold_mesh.voter.store.quotas import Charges
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
@@ -48,11 +48,13 @@ class RouteUsages:
 
     def __init__(
         self,
+        *,
         subjects: Subjects,
         catalog: StoreCatalog,
         stream: StoreStream,
         head: StreamHead,
         routes: Mapping[str, RouteRecord],
+        charges: Charges,
         settled: Callable[[], StreamOffset],
     ) -> None:
         self._catalog = catalog
@@ -69,15 +71,13 @@ class RouteUsages:
         #: by address: the number of the change that brought its newest entry, in ascending order
         self._changes = dict(zip(routes, count(1)))
         self._change_numbers = count(len(routes) + 1)
-        self.quotas = Quotas(
-            catalog.capacity_bytes(), catalog.fixed_quotas(), catalog.rules.store_limit_bytes
-        )
+        self.charges = charges
         for address in routes:
             usage = self.of(address)
             # An earlier leader may have stopped between saving and purging.
             self.purger.add(address, usage, usage.floor_seq)
             for node, size_bytes in usage.charges.items():
-                self.quotas.charge(node, size_bytes)
+                self.charges.charge(node, size_bytes)
 
     def check_invariants(self) -> None:
         """Assert the limits, and that each stored byte is charged once. The ledger calls this."""
@@ -90,7 +90,7 @@ class RouteUsages:
             assert size_bytes == usage.size_bytes, f"the size of {address} is not that of its spans"
             assert size_bytes == sum(usage.charges.values()), f"the charges for {address} are not its size"
             charges.update(usage.charges)
-        assert charges == self.quotas.used, "the quotas are not charged with the sum of the usages"
+        assert charges == self.charges.used, "the quotas are not charged with the sum of the usages"
 
     def of(self, address: str) -> RouteUsage:
         """The usage of a route."""
@@ -120,7 +120,7 @@ class RouteUsages:
         node = self.name_of(address, tag)
         usage.add(at, size_bytes, events, self._routes[address].retention)
         usage.charges[node] = usage.charges.get(node, 0) + size_bytes
-        self.quotas.charge(node, size_bytes)
+        self.charges.charge(node, size_bytes)
         self.unsaved.add(address)
         if events is not None:
             self._changes.pop(address, None)
@@ -160,7 +160,7 @@ class RouteUsages:
                     for site, patterns in sent_patterns().items()
                     if selects(patterns, address)
                 }
-                self.quotas.refund(usage.refund())
+                self.charges.refund(usage.refund())
                 self._unscheduled.add(address)
                 ends = ((last, writer) for writer, ranges in extents.items() for _, last in ranges)
                 if expired_ends := [end for end in ends if end[0] <= usage.expired_seq]:
@@ -185,7 +185,7 @@ class RouteUsages:
         """Schedule the removal of the messages of a route before a number."""
         usage = self.of(address)
         usage.trim(before_seq)
-        self.quotas.refund(usage.refund())
+        self.charges.refund(usage.refund())
         usage.mark = max(usage.mark, mark)
         self._unscheduled.add(address)
         await self._save_floors([address])
@@ -242,7 +242,7 @@ class RouteUsages:
     def forget(self, address: str) -> None:
         """Remove a route whose messages were deleted."""
         if (usage := self._usages.pop(address, None)) is not None:
-            self.quotas.refund(usage.charges)
+            self.charges.refund(usage.charges)
         self.purger.forget(address)
         self._changes.pop(address, None)
         self.unsaved.discard(address)

@@ -2,7 +2,7 @@
 
 | key below `store/` | record |
 |---|---|
-| `head` | the stream, and how far it was counted |
+| `head`, `head/ALIAS` | the default stream or another one, and how far it was counted |
 | `route/ADDRESS` | the declaration of a live or durable route, and its fencing token |
 | `usage/ADDRESS` | what the route has in the stream |
 | `writer/ADDRESS/TAG` | a node that declared it |
@@ -32,12 +32,14 @@ from meshfold_mesh.protocol.link_table import for_site
 from meshfold_mesh.protocol.producer_groups import consumer_group_name
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareRoute, Retention, StreamOffset, Writer
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM, alias_of
+from meshfold_mesh.rules.streams import StreamRules
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
 from meshfold_mesh.voter.state.link_registry import PREFIX as LINKS
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.member_registry import EXPECTED
-from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.state.rules_log import RULES_KEY, RulesLog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
 from meshfold_security.grant_store import Policy
@@ -89,6 +91,15 @@ class StreamHead(msgspec.Struct, frozen=True):
     after_ms: int = 0
     #: earlier generations have removed the foreign messages up to this time, by the broker's clock
     cleaned_ns: int = 0
+
+    @property
+    def alias(self) -> str:
+        """The name of the stream in the rules."""
+        return alias_of(self.generation)
+
+
+def _head_key(alias: str) -> str:
+    return "head" if alias == DEFAULT_STREAM else f"head/{alias}"
 
 
 _HEAD: Final = Codec("control.stream_head", StreamHead)
@@ -200,8 +211,9 @@ def is_compacted(address: str, record: RouteRecord) -> bool:
 
 def store_version(log: RaftLog) -> int:
     """Return `GroupRow.store_version`."""
-    records = (log.state.values.get(PREFIX + key) for key in ("head", "quotas", "capacity"))
-    return sum(record.version for record in records if record is not None)
+    heads = log.state.snapshot(f"{PREFIX}head").values()
+    records = (log.state.values.get(PREFIX + key) for key in ("quotas", "capacity"))
+    return sum(record.version for record in (*heads, *records) if record is not None)
 
 
 class StoreCatalog:
@@ -298,6 +310,10 @@ class StoreCatalog:
         prefix = f"{PREFIX}consumer/"
         self._log.state.observe(prefix, lambda key, *_: on_change(key.removeprefix(prefix).partition(" ")[0]))
 
+    def observe_rules(self, on_change: Callable[[], None]) -> None:
+        """Call a function whenever the rules may have changed."""
+        self._log.state.observe(RULES_KEY, lambda *_: on_change())
+
     def observe_sites(self, on_change: Callable[[], None]) -> None:
         """Call a function whenever the record of a linked site changes."""
         self._log.state.observe(f"{LINKS}site/", lambda *_: on_change())
@@ -333,9 +349,27 @@ class StoreCatalog:
         """The term in which this voter leads, as far as it knows."""
         return self._log.leading_term
 
-    def head(self) -> StreamHead | None:
-        """The stream; None if the mesh never had one."""
-        return self._get("head", _HEAD)
+    @property
+    def streams(self) -> StreamRules:
+        """Which stream has which route."""
+        return self.rules.current.streams
+
+    def head(self, alias: str) -> StreamHead | None:
+        """A stream; None if it has not been created."""
+        return self._get(_head_key(alias), _HEAD)
+
+    def head_of(self, address: str) -> StreamHead | None:
+        """The stream of a route."""
+        return self.head(self.streams.of(address))
+
+    def heads(self) -> list[StreamHead]:
+        """All streams that have been created."""
+        return list(self._all("head", _HEAD).values())
+
+    def consumer_inputs(self) -> set[tuple[str, tuple[str, ...]]]:
+        """The name of each consumer, with the addresses of its inputs."""
+        tasks = self._all("consumer/", TASK_RECORD).values()
+        return {(task.name, tuple(task.routes)) for task in tasks if not task.is_removed}
 
     def declaration(self, address: str) -> RouteRecord | None:
         """A route, if it is declared."""
@@ -351,9 +385,10 @@ class StoreCatalog:
         record = self.declaration(address)
         return None if record is None or record.delivery == LIVE else record
 
-    def routes(self) -> dict[str, RouteRecord]:
-        """The durable routes by address."""
-        return {address: record for address in self.addresses("") if (record := self.route(address))}
+    def routes(self, alias: str) -> dict[str, RouteRecord]:
+        """The durable routes of a stream, by address."""
+        addresses = (address for address in self.addresses("") if self.streams.of(address) == alias)
+        return {address: record for address in addresses if (record := self.route(address))}
 
     def addresses(self, prefix: str) -> list[str]:
         """The sorted addresses of the durable routes that begin with `prefix`."""
@@ -473,7 +508,11 @@ class StoreCatalog:
 
     async def put_head(self, head: StreamHead) -> None:
         """Save the head."""
-        await self._put("head", _HEAD.encode(head))
+        await self._put(_head_key(head.alias), _HEAD.encode(head))
+
+    async def remove_head(self, alias: str) -> None:
+        """Remove the head of a stream that was deleted."""
+        await self._log.delete(PREFIX + _head_key(alias))
 
     async def put_route(self, address: str, record: RouteRecord) -> None:
         """Save a route."""

@@ -1,4 +1,4 @@
-"""The JetStream API calls for the mesh's stream. Only voters may make them.
+"""The JetStream API calls for a stream of the mesh. Only voters may make them.
 
 A cluster that has lost a server is degraded: its API may have no leader although the stream has one, and for
 minutes it assigns new consumers to the dead server. Consumers are then created as `direct` consumers, which
@@ -35,6 +35,7 @@ from meshfold_mesh.log.client.jetstream import (
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import PULL_UNUSED_S, STREAM_REPLICAS, PullEntries, StreamOffset
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 
 __all__ = ("StoreStream", "StoredMessage", "StreamInfo")
 
@@ -174,21 +175,27 @@ class _ApiResponse(msgspec.Struct):
 
 
 class StoreStream:
-    """The mesh's single stream. All calls raise the same errors as `JetStream.request`.
+    """One stream of the mesh. All calls raise the same errors as `JetStream.request`.
 
     A new stream gets a new name, and writers name the stream that they expect, so no writer continues in an
     empty stream without noticing.
     """
 
-    def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
+    def __init__(self, me: ThisNode, connection: BrokerConnection, jetstream: JetStream, alias: str) -> None:
         self._me = me
         self._connection = connection
         self._loop = asyncio.get_running_loop()
-        self.jetstream = JetStream(me, connection)
+        self.jetstream = jetstream
+        self.alias = alias
+        self.subjects = connection.subjects.in_stream(alias)
         self._degraded_until = 0.0
         self._create_at = 0.0
         #: the server does not list them
         self._direct: set[str] = set()
+
+    def problem(self, text: str) -> str:
+        """Return the subject or text of a problem, with the alias of this stream unless it is the default."""
+        return text if self.alias == DEFAULT_STREAM else f"{text} (stream {self.alias})"
 
     @property
     def _degraded(self) -> bool:
@@ -200,7 +207,7 @@ class StoreStream:
 
     @property
     def _subjects(self) -> list[str]:
-        return [self._connection.subjects.every(kind) for kind in ("s", "sc", "sp")]
+        return [self.subjects.every(kind) for kind in ("s", "sc", "sp")]
 
     async def _call(self, what: str, kind: type[T], timeout_s: float = CALL_S, /, **body: object) -> T:
         transport = self._connection.transport
@@ -266,7 +273,7 @@ class StoreStream:
 
     async def find(self) -> str | None:
         """Return the name of the stream, or None if there is none."""
-        answer = await self._call("STREAM.NAMES", _ApiResponse, subject=self._connection.subjects.every("s"))
+        answer = await self._call("STREAM.NAMES", _ApiResponse, subject=self.subjects.every("s"))
         return answer.streams[0] if answer.streams else None
 
     async def create(self) -> str:
@@ -281,7 +288,7 @@ class StoreStream:
         name = f"MF_{os.urandom(4).hex().upper()}"
         config = {
             "name": name,
-            "description": f"durable routes of the mesh {self._me.context.mesh}",
+            "description": self.problem(f"durable routes of the mesh {self._me.context.mesh}"),
             "subjects": self._subjects,
             "storage": "file",
             "discard": "new",
@@ -323,8 +330,12 @@ class StoreStream:
 
     async def delete_probe(self) -> None:
         """Remove that stream, if it is there."""
+        await self.delete_stream(self._probe)
+
+    async def delete_stream(self, name: str) -> None:
+        """Remove a stream with all its messages, if it is there."""
         try:
-            await self._call(f"STREAM.DELETE.{self._probe}", _ApiResponse)
+            await self._call(f"STREAM.DELETE.{name}", _ApiResponse)
         except StoreUnavailable as error:
             if error.fields.get("err_code") != NO_STREAM:
                 raise
@@ -340,7 +351,7 @@ class StoreStream:
 
     def entries_subject(self, address: str) -> str:
         """The subject of a route's entries."""
-        return self._connection.subjects.entries(address)
+        return self.subjects.entries(address)
 
     async def _info(self, name: str, subject: str) -> StreamInfo:
         info = await self._call(f"STREAM.INFO.{name}", StreamInfo, subjects_filter=subject)

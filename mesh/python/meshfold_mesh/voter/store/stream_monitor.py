@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Final
@@ -16,7 +15,7 @@ from typing import Final
 from msgspec import structs
 
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
-from meshfold_core.errors import MeshfoldError, NotLeader, StoreDamaged
+from meshfold_core.errors import MeshfoldError, NotLeader, StoreDamaged, StoreUnavailable
 from meshfold_core.logs import get_logger
 from meshfold_mesh.log.client.entry_reader import EntryReader
 from meshfold_mesh.member.connection import BrokerConnection
@@ -24,14 +23,16 @@ from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
+from meshfold_mesh.protocol.streams import new_generation
 from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.retirements import RetirementWriter
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.statement_writer import StatementWriter
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
 
-__all__ = ("StreamMonitor",)
+__all__ = ("StreamMonitor", "rules_changed")
 
 #: Seconds between two rounds of removing and attesting, and between two rounds of expiring and saving.
 SETTLE_S: Final = 1.0
@@ -54,8 +55,13 @@ PROBLEM: Final = "durable store"
 _log = get_logger("meshfold.mesh")
 
 
+def rules_changed() -> StoreUnavailable:
+    """The error for a request that new rules have overtaken. A retry goes to the right stream."""
+    return StoreUnavailable("the rules for streams have just changed", path="jetstream", because="unsure")
+
+
 class StreamMonitor:
-    """Manages the stream of a mesh. It sends nothing until a route is durable."""
+    """Manages one stream of a mesh. It sends nothing until a route is durable."""
 
     def __init__(
         self,
@@ -66,6 +72,7 @@ class StreamMonitor:
         diagnostics: Diagnostics,
         catalog: StoreCatalog,
         stream: StoreStream,
+        quotas: Quotas,
         revocations: RevocationTimes,
         retirements: RetirementWriter,
         statements: StatementWriter,
@@ -78,6 +85,7 @@ class StreamMonitor:
         self._diagnostics = diagnostics
         self._catalog = catalog
         self._stream = stream
+        self._quotas = quotas
         self._revocations = revocations
         self._ledger: Ledger | None = None
         #: held while the ledger is checked, saved or replaced
@@ -144,8 +152,10 @@ class StreamMonitor:
         """
         term = await self._catalog.lead()
         async with self._lock:
+            if not self._is_in_rules:
+                raise rules_changed()
             ledger = self.current
-            head = self._catalog.head()
+            head = self._catalog.head(self._stream.alias)
             name = await self._stream.find()
             if ledger is None:
                 await self._catalog.put_signer(self._me.keys.node_pub)
@@ -180,14 +190,37 @@ class StreamMonitor:
             if address in ledger.routes:
                 await ledger.remove(address)
 
+    @property
+    def _is_in_rules(self) -> bool:
+        return self._stream.alias in self._catalog.streams.aliases
+
+    async def delete_unused(self) -> None:
+        """Delete the stream if the rules no longer have it. It then has no routes.
+
+        Raises the same errors as `checked`.
+        """
+        alias = self._stream.alias
+        async with self._lock:
+            name = await self._stream.find()
+            await self._catalog.lead()
+            if self._is_in_rules:
+                return
+            self._ledger = None
+            self._quotas.streams.pop(alias, None)
+            self._diagnostics.problems.clear(self._stream.problem(PROBLEM), stopped=True)
+            if name is not None:
+                await self._stream.delete_stream(name)
+            await self._catalog.remove_head(alias)
+
     def _open(self, head: StreamHead, term: int) -> Ledger:
         return Ledger(
             me=self._me,
             trust=self._trust,
-            subjects=self._connection.subjects,
+            subjects=self._stream.subjects,
             diagnostics=self._diagnostics,
             catalog=self._catalog,
             stream=self._stream,
+            quotas=self._quotas,
             revocations=self._revocations,
             head=head,
             term=term,
@@ -196,7 +229,7 @@ class StreamMonitor:
     async def _begin(self, name: str | None, last: StreamHead | None) -> StreamHead:
         """Begin a generation."""
         name = name or await self._stream.create()
-        head = StreamHead(name, os.urandom(8).hex())
+        head = StreamHead(name, new_generation(self._stream.alias))
         if last is not None:
             cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._me.clock.now_ms() * 10**6)
             head = structs.replace(
@@ -214,11 +247,14 @@ class StreamMonitor:
         problems = self._diagnostics.problems
         while True:
             try:
-                if self._catalog.leading_term() is not None and self._catalog.head() is not None:
+                if (
+                    self._catalog.leading_term() is not None
+                    and self._catalog.head(self._stream.alias) is not None
+                ):
                     ledger = await self.ledger()
                     await first_of(self._monitor(ledger), ledger.purger.run(problems))
                     continue
-                problems.clear(PROBLEM)
+                problems.clear(self._stream.problem(PROBLEM))
             except MeshfoldError as error:
                 self._report(error)
             self._opened.clear()
@@ -226,7 +262,10 @@ class StreamMonitor:
 
     def _report(self, error: MeshfoldError) -> None:
         if not isinstance(error, NotLeader):
-            self._diagnostics.problems.report(PROBLEM, f"durable routes are not kept: {error}")
+            self._diagnostics.problems.report(
+                self._stream.problem(PROBLEM),
+                f"{self._stream.problem('durable routes')} are not kept: {error}",
+            )
 
     async def _follow(self, ledger: Ledger, inbox: str, after: StreamOffset) -> FollowResponse:
         if self.current is ledger:
@@ -290,7 +329,7 @@ class StreamMonitor:
                     await ledger.save()
                 await self._retirements.store_due(ledger)
                 await self._statements.store_due(ledger)
-            self._diagnostics.problems.clear(PROBLEM)
+            self._diagnostics.problems.clear(self._stream.problem(PROBLEM))
         except MeshfoldError as error:
             # Keep counting, because in a full store that finds what can be removed.
             self.is_check_due = ledger.attester.is_due = True
