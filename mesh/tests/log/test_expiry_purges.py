@@ -72,7 +72,7 @@ async def test_all_subjects_expire_without_a_wildcard_and_a_new_leader_repeats_n
     await mesh.until(lambda: not stored_messages(mesh), within=90)
     assert purges.filters
     assert not [subject for subject in purges.filters if "*" in subject]
-    await mesh.advance(6)
+    await mesh.advance(35)  # The purges are recorded with the next save.
     purges.filters.clear()
     mesh.kill("hub")
     await mesh.restart("hub")

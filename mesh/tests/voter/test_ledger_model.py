@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
-from msgspec import structs
+from msgspec import structs, to_builtins
 
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.model.address import Address
@@ -30,10 +30,12 @@ from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store import foreign_messages, ledger
+from meshfold_mesh.voter.store.entry_sum import EntrySum
 from meshfold_mesh.voter.store.ledger import IDLE_HEAD_MS, SKEW_MS_MAX, Ledger
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Capability
 from meshfold_security.grant_store import GrantStore, Policy
 from meshfold_security.stored import Attestation
@@ -221,10 +223,11 @@ class Model:
         ).seq, b""
 
     async def count(self) -> None:
-        for seq, message in list(self.stream.messages.items()):
-            if seq > self.real.counted.seq:
-                await self.real.count(message)
-                assert self.real.counted == message.stream_offset
+        if messages := [
+            message for seq, message in self.stream.messages.items() if seq > self.real.counted.seq
+        ]:
+            await self.real.count(messages)
+            assert self.real.counted == messages[-1].stream_offset
         self.real.check_invariants()
 
     def has_indexed(self, message: StreamMessage) -> bool:
@@ -383,6 +386,8 @@ class Model:
         self.accept(self.append(size=SIZE_BYTES + SIZE_BYTES // 8 - used - overhead + excess))
         await self.count()
         assert self.real.urgent == excess
+        if not excess:
+            await self.real.expire()
         self.drop(self.address)
         await self.save()
 
@@ -543,3 +548,132 @@ def test_a_ledger_agrees_with_the_model(seed: int) -> None:
     limits = patch.multiple(ledger, AT_ONCE=2, CHECKED_MAX=len(ROUTES) - 1, MIRRORED_MAX=MIRRORED_MAX)
     with limits, patch.object(foreign_messages, "AT_ONCE", FOREIGN_MAX):
         asyncio.run(Model(Random(seed)).run())
+
+
+class Traffic(Model):
+    """Mostly regular entries on interleaved routes. Each irregular one differs in a single respect."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(Random(seed))
+        self.rows = Counter[str]()
+        self.labels: dict[str, dict[str, Any]] = {address: {"schema_tag": b"same"} for address in ROUTES}
+
+    async def open(self) -> None:
+        await self.catalog.put_signer(self.mesh.voter.keys.node_pub)
+        for address in ROUTES:
+            await self.declare(address)
+        await self.crash_and_reopen()
+
+    def entry(self, rows: dict[str, int] | None = None, **changes: Any) -> StreamMessage:
+        first = self.rows[self.address] + 1
+        own = EntryRows(first, first + self.random.randrange(2), 3, self.now_ms, self.now_ms + 1)
+        own = own._replace(**{name: getattr(own, name) + more for name, more in (rows or {}).items()})
+        self.rows[self.address] = own.last
+        label = {"rows": None if self.address == MIRROR else own, **self.labels[self.address], **changes}
+        message = self.append(**label)
+        headers = {name: value for name, value in message.headers.items() if name != REFILL_HEADER}
+        return message._replace(headers=headers)
+
+    def any_entry(self) -> StreamMessage:
+        random = self.random
+        self.address = random.choice([PLAIN, PLAIN, *ROUTES])
+        self.now_ms += random.choices([0, 1, AGE_MS // 40], [20, 79, 1])[0]
+        if random.random() < 0.75:
+            return self.entry()
+        label = self.labels[self.address]
+        earlier = min(5, self.rows[self.address])
+        changes: list[dict[str, Any]] = [
+            {"number": self.stream.last_seq},
+            {"events": 0},
+            {"incarnation": REJECTED_COPY},
+            {"size": random.choice([SIZE_BYTES // 40, SIZE_BYTES // 3, OVER_QUOTA_BYTES])},
+            {"subject": self.chunk_subject()},
+            {"writer": self.mesh.hub.keys.tag},
+            {"schema_tag": b"else"},
+            {"rows": {"first": 2, "last": 2}},
+            {"rows": {"first": -earlier, "last": -earlier}},
+            {"rows": {"first_ms": -50, "last_ms": -50}},
+            {"rows": {"last_ms": -50}},
+            {"rows": {"events": -3}},
+            {"rows": {"outbox": 1}},
+            {"rows": {"last_part": 1}},
+        ]
+        if (choice := random.randrange(-3, len(changes))) >= 0:
+            return self.entry(**changes[choice])
+        if choice == -1:
+            label["run"] = label.get("run", 1) + 1
+            return self.entry()
+        message = self.entry()
+        if choice == -2:
+            return message._replace(time_ns=message.time_ns - 10**9)
+        return message._replace(headers={**message.headers, REFILL_HEADER: "1"})
+
+    async def disturb(self) -> None:
+        real = self.real
+        match self.random.randrange(12):
+            case 0:
+                self.revoke(self.writer.grant.hash)
+            case 1:
+                real.quotas.fixed["edge"] = real.quotas.used["edge"] + self.random.randrange(2000)
+            case 2:
+                retention = Retention(AGE_MS / 1000, SIZE_BYTES, self.random.choice([None, 500]))
+                real.routes[PLAIN] = structs.replace(real.routes[PLAIN], retention=retention)
+            case 3:
+                await real.trim(PLAIN, self.stream.last_seq + self.random.randrange(-5, 5))
+            case 4:
+                await real.has_same_messages()
+                await real.settle()
+                await real.expire_and_save()
+            case 5:
+                await real.save_usages()
+                await self.crash_and_reopen()
+            case 6:
+                real.usage(PLAIN).recorded.begin_generation()
+            case _:
+                self.revoke()
+
+    async def states(self, batch_size: Callable[[], int]) -> list[object]:
+        states: list[object] = []
+        with patch.object(asyncio.get_running_loop(), "time", lambda: self.now()[1] / 1e9):
+            await self.open()
+            for _ in range(25):
+                for _ in range(self.random.randrange(5, 25)):
+                    message = self.any_entry()
+                    self.stream.messages[message.seq] = message
+                real = self.real
+                waiting = [message for seq, message in self.stream.messages.items() if seq > real.counted.seq]
+                while batch := waiting[: batch_size()]:
+                    await real.count(batch)
+                    del waiting[: len(batch)]
+                real.check_invariants()
+                states += [real.counted, real.urgent, real.changed_since(0), dict(real.quotas.used)]
+                states.append(dict(real.quotas._overdrawn))
+                if self.random.random() < 0.5:
+                    states += [to_builtins(real.usage(address)) for address in ROUTES]
+                await self.disturb()
+            await self.real.settle()
+        return [*states, self.attested, self.stream.messages]
+
+
+@settings(max_examples=12)
+@given(st.integers(0))
+def test_any_batches_and_sums_give_the_same_ledger_as_single_entries(seed: int) -> None:
+    with patch.object(EntrySum, "can_add", lambda *_: False):
+        single = asyncio.run(Traffic(seed).states(lambda: 1))
+    sizes = Random(seed)
+    batched = asyncio.run(Traffic(seed).states(lambda: sizes.randint(1, 20)))
+    for state, expected in zip(batched, single, strict=True):
+        assert state == expected
+
+
+async def test_a_sum_outlasts_batches_and_a_full_batch_gets_no_other_writer_attested() -> None:
+    traffic = Traffic(0)
+    await traffic.open()
+    with patch.object(RouteUsage, "add", autospec=True, side_effect=RouteUsage.add) as add:
+        for traffic.address in [PLAIN, PLAIN, OTHER, MIRROR] * 32:
+            await traffic.real.count([traffic.entry()])
+            await traffic.real.settle(attest=False)
+        assert [traffic.real.usage(address).entries for address in (PLAIN, OTHER, MIRROR)] == [64, 32, 32]
+    assert add.call_count == 2 * 3
+    assert traffic.attested.total() == 64
+    assert not traffic.real.signed.seq

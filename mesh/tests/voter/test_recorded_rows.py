@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
-from meshfold_mesh.log.entry import EntryLabel, EntryRows, ticket_for
+from meshfold_mesh.log.entry import EntryRows
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 
@@ -81,15 +81,3 @@ def test_a_writer_cannot_make_the_record_grow() -> None:
     stream.store((number + 2, number + 2) for number in dice.sample(numbers, 300))
     stream.recorded.accept()
     assert len(msgspec.msgpack.encode(stream.recorded)) < 128 * 1024
-
-
-def test_the_rows_of_a_label_are_authenticated_and_bounded() -> None:
-    def checked(first: int, ticket: bytes) -> EntryLabel | None:
-        label = EntryLabel(METER, 1, 1, 1, bytes(32), rows=EntryRows(first, first + 1, 2, 3, 4))
-        return EntryLabel.check(label.encode(ticket, "subject", 9), b"secret", "subject", 9)
-
-    ticket = ticket_for(b"secret", METER)
-    assert (label := checked(7, ticket)) is not None
-    assert label.rows == EntryRows(7, 8, 2, 3, 4)
-    assert checked(7, bytes(32)) is None
-    assert checked(2**63, ticket) is None

@@ -481,27 +481,6 @@ class EntryLabel(NamedTuple):
             fields += _ROWS.pack(rows.first, rows.last - rows.first, rows.events, rows.first_ms, rows.last_ms)
             if rows.outbox or rows.last_part:
                 fields += _PART.pack(rows.outbox, rows.part, rows.last_part)
-        return _label_text(fields, ticket, subject, size_bytes)
-
-    @classmethod
-    def check(cls, text: str, secret: bytes, subject: str, size_bytes: int) -> EntryLabel | None:
-        """Return the label in a header, or None if no writer of the route created it for such a message."""
-        try:
-            fields = base64.b64decode(text)[:-MAC_BYTES]
-            values = _LABEL.unpack_from(fields)
-            rows = None
-            if len(fields) > _LABEL.size:
-                first, more, events, first_ms, last_ms = _ROWS.unpack(fields[_LABEL.size :])
-                if first > ROWS_NUMBER_MAX:
-                    return None
-                rows = EntryRows(first, first + more, events, first_ms, last_ms)
-        except (ValueError, struct.error):
-            return None
-        expected = _label_text(fields, ticket_for(secret, values[0]), subject, size_bytes)
-        return cls._make((*values, rows)) if hmac.compare_digest(expected, text) else None
-
-
-def _label_text(fields: bytes, ticket: bytes, subject: str, size_bytes: int) -> str:
-    mac = _keyed(ticket).copy()
-    mac.update(fields + size_bytes.to_bytes(8) + subject.encode())
-    return base64.b64encode(fields + mac.digest()[:MAC_BYTES]).decode()
+        mac = _keyed(ticket).copy()
+        mac.update(fields + size_bytes.to_bytes(8) + subject.encode())
+        return base64.b64encode(fields + mac.digest()[:MAC_BYTES]).decode()

@@ -295,9 +295,13 @@ class ListedTask(Record, frozen=True):
     may_fail_over: bool = False
     #: whether its node is retired
     is_retired: bool = False
+    #: whether `stored` is too low, because the leading voter has fallen behind the stream
+    is_voter_behind: bool = False
 
     def lag(self, progress: TaskProgress) -> int | None:
         """Return the number of stored events that are not processed at `progress`, or None if unknown."""
+        if self.is_voter_behind:
+            return None
         stored = {count.route: count for count in self.stored}
         lag = progress.queued
         for passed in progress.inputs:

@@ -499,7 +499,8 @@ class ProofQuery(Record, frozen=True):
     producer: _Tag
     seq: Count
     after: Count
-    #: if set, the response is `pending` only if the stream has an entry with this digest at that position
+    #: if set, the response is `pending` only if the stream has an entry with this digest at that position,
+    #: and the voters do not attest it earlier for this query
     digest: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     #: whether the requester is blocked until the proof `is_saved`, so that the voters should not wait for
     #: their next checkpoint

@@ -22,6 +22,7 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected, MeshfoldError
@@ -358,6 +359,10 @@ class EntryReader:
         if consumer.puller is not None:
             consumer.puller.resume()
         return message
+
+    def take_upcoming(self, count: int) -> list[StreamMessage]:
+        """Take at most this many of `upcoming`."""
+        return [self.take() for _ in list(islice(self.upcoming(), count))]
 
     @property
     def heard_at(self) -> float:

@@ -44,7 +44,7 @@ VERIFY_S_MIN: Final = 0.3
 REFUSED_S: Final = 1.0
 #: Seconds before the voters are queried again about whether they have saved an attestation.
 UNSAVED_S: Final = 2.0
-#: Seconds after which the sender asks about an entry that the voters have not reported as attested.
+#: Seconds between the queries about an entry that the voters have not reported as attested.
 OVERDUE_S: Final = 90.0
 #: A refill compares the entries from this long before the oldest row.
 #: With a clock that is further off, some are stored twice.
@@ -447,9 +447,11 @@ class OutboxSender:
             self._overdue_at = self._overdue_at or now() + OVERDUE_S
             if oldest.seq > attested_seq and not is_urgent and now() < self._overdue_at:
                 break
+            digest = b"" if is_urgent else oldest.digest
             proof = await self._log.proofs.search(
-                self._route.addr, self._writer, oldest.seq, is_urgent=is_urgent
+                self._route.addr, self._writer, oldest.seq, digest=digest, is_urgent=is_urgent
             )
+            self._overdue_at = now() + OVERDUE_S
             if self._must_verify() or not receipts or receipts[0] is not oldest or proof.result == "pending":
                 break
             digests = attested_by(proof)

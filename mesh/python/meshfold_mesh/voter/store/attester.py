@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection, Container
 from typing import Final
 
+from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import Address
 from meshfold_mesh.member.directory import Directory
@@ -27,6 +28,8 @@ __all__ = ("Attester",)
 UNSIGNED_MAX: Final = 256 * DIGESTS_MAX
 #: This many entries of one writer are worth an attestation.
 BATCH_ENTRIES: Final = 64
+#: Routes whose attestations are stored at once.
+AT_ONCE: Final = 64
 
 
 class Attester:
@@ -59,9 +62,11 @@ class Attester:
         #: the tags of the voters that have signed attestations
         self.signers = set(map(tag_of, catalog.signers()))
         #: numbers and digests of entries, by route and writer
-        self._unsigned: dict[tuple[Address, bytes], list[tuple[int, bytes]]] = {}
+        self._unsigned: dict[tuple[str, bytes], list[tuple[int, bytes]]] = {}
         self._unsigned_count = 0
-        #: whether a node waits for an attestation, or a writer has a full batch
+        #: those of them that have a full batch
+        self._full: dict[tuple[str, bytes], None] = {}
+        #: whether a node waits for an attestation
         self.is_due = False
         #: for each round that the control log may not have counted: its first entry and its last attestation
         self._rounds: deque[tuple[int, int]] = deque(maxlen=DIGESTS_MAX)
@@ -69,17 +74,24 @@ class Attester:
         #: results of `last_signed`; only nodes that were given a ticket get here
         self._signed_before: dict[tuple[Address, bytes], int] = {}
 
-    def add(self, key: tuple[Address, bytes], entries: list[tuple[int, bytes]]) -> None:
-        """Queue entries of one route and writer for `sign_all`, unless the queue is full."""
+    def add(self, address: str, writer: bytes, seq: int, digest: bytes) -> None:
+        """Queue an entry for its attestation, unless the queue is full."""
         if self._unsigned_count < UNSIGNED_MAX:
-            self._unsigned.setdefault(key, []).extend(entries)
-            self._unsigned_count += len(entries)
-            self.is_due |= len(self._unsigned[key]) >= BATCH_ENTRIES
+            entries = self._unsigned.setdefault((address, writer), [])
+            entries.append((seq, digest))
+            self._unsigned_count += 1
+            if len(entries) == BATCH_ENTRIES:
+                self._full[address, writer] = None
 
     @property
     def has_unsigned(self) -> bool:
         """Whether entries wait for `sign_all`."""
         return bool(self._unsigned)
+
+    @property
+    def unsigned_writers(self) -> int:
+        """How many writers wait for an attestation. Each counts once for each of its routes."""
+        return len(self._unsigned)
 
     def attested_seq(self, saved_seq: int) -> int:
         """Return up to which entry all attestations are among the messages up to `saved_seq`."""
@@ -93,15 +105,39 @@ class Attester:
         Raises the same errors as `StoreStream`, in which case the remaining entries stay queued.
         """
         self.is_due = False
-        first_seq = min((entries[0][0] for entries in self._unsigned.values() if entries), default=0)
-        for (address, tag), entries in list(self._unsigned.items()):
-            while entries:
-                await self._sign(address, tag, entries[:DIGESTS_MAX])
-                del entries[:DIGESTS_MAX]
-            del self._unsigned[address, tag]
-        self._unsigned_count = 0
-        if first_seq:
+        await self._sign_writers(self._unsigned)
+
+    async def sign_full_batches(self) -> None:
+        """Like `sign_all`, for the writers that have a full batch; for all if the queue is half full."""
+        await self._sign_writers(self._unsigned if 2 * self._unsigned_count >= UNSIGNED_MAX else self._full)
+
+    async def _sign_writers(self, keys: Collection[tuple[str, bytes]]) -> None:
+        if not keys:
+            return
+        first_seq = min(self._unsigned[key][0][0] for key in keys)
+        by_route: dict[str, list[bytes]] = {}
+        for address, tag in keys:
+            by_route.setdefault(address, []).append(tag)
+        routes = list(by_route.items())
+        try:
+            for start in range(0, len(routes), AT_ONCE):
+                await all_of(self._sign_route(*route) for route in routes[start : start + AT_ONCE])
+        finally:
+            while self._rounds and self._rounds[-1][0] >= first_seq:
+                self._rounds.pop()
             self._rounds.append((first_seq, self._last_stored_seq))
+
+    async def _sign_route(self, address: str, tags: list[bytes]) -> None:
+        """Store one attestation at a time, because one that is overtaken on its route counts as a copy."""
+        parsed = Address.parse(address)
+        for tag in tags:
+            entries = self._unsigned[address, tag]
+            while some := entries[:DIGESTS_MAX]:
+                await self._sign(parsed, tag, some)
+                del entries[: len(some)]
+                self._unsigned_count -= len(some)
+            del self._unsigned[address, tag]
+            self._full.pop((address, tag), None)
 
     async def last_signed(self, key: tuple[Address, bytes]) -> int:
         """Return the last entry of a writer that an attestation names, or 0.
@@ -130,6 +166,7 @@ class Attester:
             node_pub = (self._directory.lookup(tag) or Identity.parse(writer.identity)).node_pub
             record = Attestation.sign(me.keys, me.context.cluster, address, node_pub, entries)
             declared = self._declared(address.text, me.identity.tag)
-            self._last_stored_seq, _ = await self._stream.jetstream.store(
+            seq, _ = await self._stream.jetstream.store(
                 self._subjects.attestations(tag, address), record, 0, declared, CALL_S
             )
+            self._last_stored_seq = max(self._last_stored_seq, seq)

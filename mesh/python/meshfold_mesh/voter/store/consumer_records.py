@@ -119,6 +119,7 @@ class ConsumerRecords:
 
     :param fingerprint: that of the mesh
     :param store_statement: see `StreamMonitor.store_statement`
+    :param is_behind: returns `StreamMonitor.is_behind` for the address of a route
     """
 
     def __init__(
@@ -135,8 +136,10 @@ class ConsumerRecords:
         catalog: StoreCatalog,
         supersessions: SupersessionRecords,
         store_statement: Callable[[str], Awaitable[None]],
+        is_behind: Callable[[str], bool],
         request_work: RequestWork,
     ) -> None:
+        self._is_behind = is_behind
         self._fingerprint = fingerprint
         self._trust = trust
         self._book = trust.book
@@ -531,6 +534,7 @@ class ConsumerRecords:
             stored=stored,
             may_fail_over=self._may_fail_over(record),
             is_retired=self._is_retired(record),
+            is_voter_behind=any(map(self._is_behind, record.routes)),
         )
 
     def _may_fail_over(self, record: TaskRecord) -> bool:

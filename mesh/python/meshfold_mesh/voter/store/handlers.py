@@ -240,6 +240,7 @@ class StoreHandlers:
             catalog=self._catalog,
             supersessions=self._supersessions,
             store_statement=lambda address: self._monitor(address).store_statement(address),
+            is_behind=lambda address: self._monitor(address).is_behind,
             request_work=self._request_work,
         )
 
@@ -643,7 +644,9 @@ class StoreHandlers:
             return Proof("none")
         identity = Identity.parse(writer.identity)
         proof = await self._search(ledger, address, identity, query)
-        ledger.attester.is_due |= proof.result == "pending" or (query.is_urgent and not proof.is_saved)
+        is_awaited = not proof.is_saved if query.is_urgent else proof.result == "pending" and not query.digest
+        # An earlier round would not name the entry, and would delay a voter that is behind even more.
+        ledger.attester.is_due |= is_awaited and query.seq <= ledger.counted.seq
         if sender.tag == identity.tag:
             return proof
         # Its grants may have been renewed since it declared the route.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import structs
@@ -17,7 +18,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, VOTER_SCHEMA_TAG, EntryLabel, ticket_for
+from meshfold_mesh.log.entry import VOTER_SCHEMA_TAG, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -27,8 +28,11 @@ from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import DeclareResponse, Quota, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.attester import Attester
+from meshfold_mesh.voter.store.counting_lag import SINGLE_WORK, CountingLag
+from meshfold_mesh.voter.store.entry_sum import EntrySum
 from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
 from meshfold_mesh.voter.store.held_entries import HeldEntries, ResumePoint
+from meshfold_mesh.voter.store.labels import labelled, size_of
 from meshfold_mesh.voter.store.owners import OwnershipHistory
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
@@ -40,10 +44,6 @@ from meshfold_mesh.voter.store.usage import RouteUsage
 
 __all__ = ("Ledger",)
 
-#: Bytes that the server stores with each message, besides subject, headers and data.
-MESSAGE_BYTES: Final = 34
-#: The headers of a labelled message: the label, the size and the expected stream.
-HEADERS: Final = frozenset((LABEL_HEADER, REFILL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream"))
 #: Routes that are checked at once.
 AT_ONCE: Final = 64
 #: Routes whose entries one check of the stream compares. Each takes a call.
@@ -54,6 +54,8 @@ IDLE_HEAD_MS: Final = 600_000
 SKEW_MS_MAX: Final = 1000
 #: Entries from other sites whose digests are remembered, so that `lacks` need not fetch them.
 MIRRORED_MAX: Final = 4096
+#: Saving does not wait for its interval once the changed routes have this many new bytes on average.
+UNSAVED_BYTES_MAX: Final = 16 * 2**20
 
 
 class Ledger:
@@ -128,6 +130,9 @@ class Ledger:
         self._removed: int | None = None
         #: the broker's wall clock minus the local monotonic clock, at the last check
         self._broker_offset_ms = 0
+        #: the routes that have `RouteUsage.excess_bytes`
+        self._oversized: set[str] = set()
+        self.lag = CountingLag()
         #: whether `settle` should run without waiting for its interval
         self.urgent = False
         #: whether the stream has entries that cannot be read
@@ -196,24 +201,42 @@ class Ledger:
         labels = self.usage(address).labels
         return max((run for sender, (run, _) in labels.items() if sender.endswith(writer)), default=0)
 
-    async def count(self, message: StreamMessage) -> None:
-        """Count the next message of the stream, given only its headers.
+    async def count(self, messages: Sequence[StreamMessage]) -> None:
+        """Count the next messages of the stream, given only their headers.
 
-        Raises the same errors as `StoreStream`, in which case the message is not counted.
+        Raises the same errors as `StoreStream`, in which case the messages after `counted` are not counted.
         """
-        self._times.reach(message.seq - 1)
-        if not await self._count(message):
-            self._foreign.add(message.seq, message.subject)
-        self.counted = message.stream_offset
+        for message, address, label in labelled(messages, self.routes, self.head.stream):
+            self._times.reach(message.seq - 1)
+            if label is not None and self._add_to_sum(address, message, label):
+                self.lag.work[address] += 1
+            else:
+                self.lag.work["" if label is None else address] += SINGLE_WORK
+                if label is None or not await self._count(address, message, label):
+                    self._foreign.add(message.seq, message.subject)
+            self.counted = message.stream_offset
         self.urgent |= self._foreign.is_due
 
-    async def _count(self, message: StreamMessage) -> bool:
-        """Return False if the message is to be removed at once."""
-        *prefix, address = message.subject.split(".", 4)
-        label = self._label(message, address)
-        if label is None:
+    def _add_to_sum(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
+        """Accept an entry if it continues the sum of its route. Otherwise change nothing."""
+        total = self._usages.sums.get(address)
+        if total is None or total.retention is not self.routes[address].retention:
             return False
-        kind = prefix[2]
+        size_bytes = size_of(message)
+        if not (
+            total.can_add(message, label, size_bytes)
+            and self._owners.owns(total.address, label)
+            and self.quotas.admit(total.account, size_bytes)
+        ):
+            return False
+        total.add(message, label, size_bytes)
+        self._usages.charge(address, total.account, size_bytes, is_entry=True)
+        self._attest(address, message, label)
+        return True
+
+    async def _count(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
+        """Count a message by itself. Return False if it is to be removed at once."""
+        kind = message.subject.split(".", 3)[2]
         if kind == "sc":
             return label.writer in self.attester.signers and self._add(address, kind, message, label)
         if address not in self._addresses:
@@ -247,6 +270,7 @@ class Ledger:
             return self._add(address, kind, message, label)
         if owned or is_rejected_copy or kind != "s":
             return False
+        self._usages.close_sum(address)
         self._held.hold(key, message, label, self._place())
         return True
 
@@ -258,21 +282,7 @@ class Ledger:
     def _has_room(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
         """Whether a message is counted already, or its writer's quota admits it."""
         node = self._usages.name_of(address, label.writer)
-        return message.seq <= self.usage(address).last_seq or self.quotas.admit(node, _size_of(message))
-
-    def _label(self, message: StreamMessage, address: str) -> EntryLabel | None:
-        """Return a message's label, or None if no writer of the route created one for it."""
-        record = self.routes.get(address)
-        headers = message.headers
-        size = headers.get("Nats-Msg-Size", "")
-        if record is None or not (size.isdecimal() and len(size) < 10):
-            return None
-        # The server appends the size header. After an unterminated line it becomes part of another header,
-        # and `size` is then whatever the writer claims.
-        stream = self.head.stream
-        if not headers.keys() <= HEADERS or headers.get("Nats-Expected-Stream", stream) != stream:
-            return None
-        return EntryLabel.check(headers.get(LABEL_HEADER, ""), record.secret, message.subject, int(size))
+        return message.seq <= self.usage(address).last_seq or self.quotas.admit(node, size_of(message))
 
     def _add(
         self, address: str, kind: str, message: StreamMessage, label: EntryLabel, more_bytes: int = 0
@@ -298,7 +308,6 @@ class Ledger:
             usage.add_extent(label.writer, message.seq, is_new_run=label.run != previous[0])
             usage.add_schema(label.schema_tag, message.seq)
         usage.labels[sender] = label.run, label.number
-        retention = self.routes[address].retention
         events = label.events if kind == "s" else None
         payer = _attested_writer(message, label) if kind == "sc" else label.writer
         if is_from_voter:
@@ -307,11 +316,16 @@ class Ledger:
             usage.last_entries[label.writer] = message.stream_offset
             if events and not message.is_refilled:
                 usage.events_ns[label.writer] = message.time_ns
-        self._usages.add(address, payer, message.stream_offset, _size_of(message) + more_bytes, events)
+        self._usages.add(address, payer, message.stream_offset, size_of(message) + more_bytes, events)
         if kind == "s" and label.rows is not None:
             usage.record_rows(label.writer, label.rows, is_latest=self.routes[address].delivery == "latest")
-        self.urgent |= usage.limited_bytes > retention.size_bytes * 9 // 8
+        self._check_size(address)
         return True
+
+    def _check_size(self, address: str) -> None:
+        if self.usage(address).excess_bytes(self.routes[address].retention) > 0:
+            self._oversized.add(address)
+            self.urgent = True
 
     def _accept(
         self, key: tuple[Address, bytes], kind: str, message: StreamMessage, label: EntryLabel
@@ -323,32 +337,44 @@ class Ledger:
         address = key[0].text
         if kind != "s":
             return self._add(address, kind, message, label)
+        usage = self.usage(address)
+        is_new = message.seq > usage.last_seq and message.seq >= usage.floor_seq
         held = self._held.just_before(key, message.time_ns)
-        if not self._add(address, kind, message, label, sum(_size_of(entry.message) for entry in held)):
+        if not self._add(address, kind, message, label, sum(size_of(entry.message) for entry in held)):
             return False
         self._held.release(key)
         for entry in held:
             self.usage(address).include_earlier(entry.message.seq)
             self.usage(address).add_extent(label.writer, entry.message.seq, is_new_run=True)
             self.usage(address).add_schema(entry.label.schema_tag, message.seq)
-        entries = [(entry.message.seq, entry.label.digest) for entry in held]
-        entries.append((message.seq, label.digest))
-        self.attester.add(key, entries)
+            self.attester.add(address, label.writer, entry.message.seq, entry.label.digest)
+        self._attest(address, message, label)
+        record = self.routes[address]
+        # A `latest` route records only its last row, whose events a sum does not have.
+        if is_new and label.events and record.delivery != "latest":
+            account = self._usages.name_of(address, label.writer)
+            self._usages.sums[address] = EntrySum(key[0], account, usage, record.retention, message, label)
+        return True
+
+    def _attest(self, address: str, message: StreamMessage, label: EntryLabel) -> None:
+        self.attester.add(address, label.writer, message.seq, label.digest)
         if is_mirror(address):
             self._mirrored[message.seq] = label.digest
             if len(self._mirrored) > MIRRORED_MAX:
                 self._mirrored.popitem(last=False)
-        return True
 
     async def settle(self, *, attest: bool = True) -> None:
-        """Remove foreign messages, and expire those over a size or count limit.
+        """Remove foreign messages, and expire those far over a size limit.
 
-        :param attest: also store the attestations of all counted entries
+        :param attest: store the attestations of all counted entries, and not only those of full batches
         """
         self.urgent = False
         self._held.expire()
         await self._foreign.remove(self.routes)
-        await self._usages.expire(self._usages.unsaved, 0)
+        await self._usages.expire(self._oversized & self.routes.keys(), 0)
+        self._oversized.clear()
+        if not attest:
+            await self.attester.sign_full_batches()
         if attest or not self.attester.has_unsigned:
             await self.attester.sign_all()
             self.signed = self.counted
@@ -359,8 +385,42 @@ class Ledger:
 
     async def expire(self) -> None:
         """Schedule the removal of what is beyond the retention of its route."""
+        await self._expire(set(self.routes))
+
+    async def expire_near_quota(self) -> None:
+        """Like `expire`, for the nodes that use more than half of their quota, and may wait for the space."""
+        quotas = self.quotas
+        nodes = {
+            node for node, used_bytes in quotas.used.items() if 2 * used_bytes > quotas.limit_bytes(node)
+        }
+        await self._expire(self._usages.charged_to(nodes))
+
+    async def _expire(self, addresses: set[str]) -> None:
         # Use the earlier of the two clocks, so that one wrong clock cannot cause deletions.
-        await self._usages.expire(set(self.routes), min(self._broker_ms(), self._clock.now_ms()) * 10**6)
+        await self._usages.expire(addresses, min(self._broker_ms(), self._clock.now_ms()) * 10**6)
+
+    @property
+    def is_save_useful(self) -> bool:
+        """False while a save would not advance the head, but one after the next attestations will."""
+        return self._settled.counted != self.head.counted or not self.attester.has_unsigned
+
+    @property
+    def has_fast_writers(self) -> bool:
+        """Whether so much is unsaved that outboxes could fill before the next regular save."""
+        return self._usages.unsaved_bytes > UNSAVED_BYTES_MAX * max(1, len(self._usages.unsaved))
+
+    async def expire_and_save(self) -> int:
+        """Call `expire` and `save`, so that each usage is written once. Return how many were written."""
+        before = self._usages.saves
+        # Nothing may wait between these, or the purger would change the usages that `expire` has saved.
+        await self.expire()
+        await self.save()
+        return self._usages.saves - before
+
+    @property
+    def counted_age_ms(self) -> int:
+        """How long ago the last counted message was stored, by the broker's clock."""
+        return self._broker_ms() - self.counted.time_ns // 10**6
 
     def _broker_ms(self) -> int:
         return self._clock.mono_ms() + self._broker_offset_ms
@@ -486,16 +546,6 @@ class Ledger:
             if not all(await all_of(map(has_entries, addresses[start : start + AT_ONCE]))):
                 return False
         return True
-
-
-def _size_of(message: StreamMessage) -> int:
-    """The bytes that a message with a valid label takes in the stream.
-
-    The header with its size is not stored.
-    """
-    size = message.headers["Nats-Msg-Size"]
-    headers_bytes = message.headers_bytes - len(f"Nats-Msg-Size: {size}\r\n")
-    return MESSAGE_BYTES + len(message.subject.encode()) + headers_bytes + int(size)
 
 
 def _attested_writer(message: StreamMessage, label: EntryLabel) -> bytes:

@@ -58,6 +58,12 @@ class OwnershipHistory:
         """Whether a message is from a copy of its writer that an operator has rejected."""
         return self._starts.is_refused(label.writer, label.incarnation)
 
+    def owns(self, address: Address, label: EntryLabel) -> bool:
+        """Whether the writer of a message owns the route now, and is not a rejected copy."""
+        return self._book.probe(label.writer, Action.OWN, address).allowed and not self.is_rejected_copy(
+            label
+        )
+
     def owned(self, address: Address, tag: bytes, at_ms: int) -> bool:
         """Whether a writer owns the route now, or had not lost it yet at a time."""
         book = self._book

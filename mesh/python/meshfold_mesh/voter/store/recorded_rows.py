@@ -233,6 +233,19 @@ class RecordedRows(msgspec.Struct, array_like=True):
         groups.append(group)
         self._merge(groups)
 
+    def step_ms(self, writer: bytes, rows: EntryRows, *, span_seq: int) -> int | None:
+        """Return by how much the rows after these must be later, so that `add` only extends their group.
+
+        Return None if these do not end a group that can be extended.
+        """
+        groups = self.writers[writer]
+        last = groups[-1]
+        is_end = (last.rows.last, last.rows.last_ms) == (rows.last, rows.last_ms)
+        if not is_end or last.missing or last.first_seq <= span_seq:
+            return None
+        # A row of the same millisecond could be one of the missing ones.
+        return int(any(group.missing for group in groups))
+
     def _merge(self, groups: list[_Group]) -> None:
         """Reduce the groups of a writer to its share."""
         while len(groups) > max(1, GROUPS_MAX // len(self.writers)):

@@ -24,6 +24,7 @@ from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.protocol.store import StreamOffset, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.voter.store.entry_sum import EntrySum
 from meshfold_mesh.voter.store.purger import Purger
 from meshfold_mesh.voter.store.quotas import Charges
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
@@ -35,6 +36,8 @@ __all__ = ("RouteUsages",)
 
 #: Usages that are saved at once.
 AT_ONCE: Final = 64
+#: Entries that are read at once. Each response can have 1 MiB.
+READS_AT_ONCE: Final = 16
 #: Writers whose names are remembered.
 NAMES_MAX: Final = 16_384
 
@@ -62,8 +65,13 @@ class RouteUsages:
         self._head = head
         self._routes = routes
         self._usages: dict[str, RouteUsage] = {}
+        #: by address: the entries that are charged, and that `of` has yet to add to the usage
+        self.sums: dict[str, EntrySum] = {}
         #: the routes whose usages have changed since they were saved
         self.unsaved: set[str] = set()
+        #: how many usages were saved, and how many bytes were counted since all were
+        self.saves = 0
+        self.unsaved_bytes = 0
         #: the routes with messages below their floors of which the purger does not know yet
         self._unscheduled: set[str] = set()
         self.purger = Purger(subjects, stream, head.stream, self._usages, settled, self.unsaved.add)
@@ -90,13 +98,22 @@ class RouteUsages:
             assert size_bytes == usage.size_bytes, f"the size of {address} is not that of its spans"
             assert size_bytes == sum(usage.charges.values()), f"the charges for {address} are not its size"
             charges.update(usage.charges)
+        for address, total in self.sums.items():
+            assert address in self.unsaved, f"the sum of {address} would not be saved"
+            charges[total.account] += total.size_bytes
         assert charges == self.charges.used, "the quotas are not charged with the sum of the usages"
 
     def of(self, address: str) -> RouteUsage:
-        """The usage of a route."""
+        """The usage of a route. Entries that are counted later may be missing in it until the next call."""
+        self.close_sum(address)
         if address not in self._usages:
             self._usages[address] = self._catalog.usage(address, self._head.generation)
         return self._usages[address]
+
+    def close_sum(self, address: str) -> None:
+        """Add the sum of a route to its usage, so that the next entry is counted by itself."""
+        if address in self.sums:
+            self.sums.pop(address).close()
 
     def name_of(self, address: str, tag: bytes) -> str:
         """Return the name under which a route's writer is charged.
@@ -120,9 +137,14 @@ class RouteUsages:
         node = self.name_of(address, tag)
         usage.add(at, size_bytes, events, self._routes[address].retention)
         usage.charges[node] = usage.charges.get(node, 0) + size_bytes
+        self.charge(address, node, size_bytes, is_entry=events is not None)
+
+    def charge(self, address: str, node: str, size_bytes: int, *, is_entry: bool) -> None:
+        """Charge a node for a message that was added to the usage of a route, or to its sum."""
         self.charges.charge(node, size_bytes)
         self.unsaved.add(address)
-        if events is not None:
+        self.unsaved_bytes += size_bytes
+        if is_entry:
             self._changes.pop(address, None)
             self._changes[address] = next(self._change_numbers)
 
@@ -138,6 +160,11 @@ class RouteUsages:
         usage.add_subject(kind, token, seq)
         if seq < usage.floor_seq:
             self._unscheduled.add(address)
+
+    def charged_to(self, nodes: set[str]) -> set[str]:
+        """Return the routes for which any of these nodes is charged."""
+        usages = self._usages.items() if nodes else ()
+        return {address for address, usage in usages if not nodes.isdisjoint(usage.charges)}
 
     async def expire(self, addresses: set[str], now_ns: int) -> None:
         """Schedule the removal of what is beyond the retention of these routes at a time."""
@@ -165,9 +192,9 @@ class RouteUsages:
                 ends = ((last, writer) for writer, ranges in extents.items() for _, last in ranges)
                 if expired_ends := [end for end in ends if end[0] <= usage.expired_seq]:
                     run_ends[address] = max(expired_ends)
-        for address in sorted(self._unscheduled):
-            if address in run_ends and not is_mirror(address):
-                await self._record_expired_run(self.of(address), *run_ends[address])
+        runs = [(self.of(address), *end) for address, end in run_ends.items() if not is_mirror(address)]
+        for start in range(0, len(runs), READS_AT_ONCE):
+            await all_of(self._record_expired_run(*run) for run in runs[start : start + READS_AT_ONCE])
         await self._save_floors(sorted(self._unscheduled))
 
     async def _record_expired_run(self, usage: RouteUsage, seq: int, writer: bytes) -> None:
@@ -209,17 +236,20 @@ class RouteUsages:
     async def _save_floors(self, addresses: list[str]) -> None:
         """Save the floors, and schedule their purges together, so that one request can serve them all."""
         floors = {address: self.of(address).floor_seq for address in addresses}
-        for address in addresses:
-            await self._catalog.put_usage(address, self.of(address))
+        await self._save(addresses)
         for address, floor_seq in floors.items():
             self.purger.add(address, self.of(address), floor_seq)
             self._unscheduled.discard(address)
 
     async def save(self) -> None:
         """Save the usages that have changed."""
-        addresses = sorted(self.unsaved)
+        self.unsaved_bytes = 0
+        await self._save(sorted(self.unsaved))
+
+    async def _save(self, addresses: list[str]) -> None:
         for start in range(0, len(addresses), AT_ONCE):
-            some = [address for address in addresses[start : start + AT_ONCE] if address in self.unsaved]
+            some = [address for address in addresses[start : start + AT_ONCE] if address in self._routes]
+            self.saves += len(some)
             # The purger may change a usage while it is being saved.
             self.unsaved.difference_update(some)
             try:
@@ -241,6 +271,7 @@ class RouteUsages:
 
     def forget(self, address: str) -> None:
         """Remove a route whose messages were deleted."""
+        self.close_sum(address)
         if (usage := self._usages.pop(address, None)) is not None:
             self.charges.refund(usage.charges)
         self.purger.forget(address)

@@ -28,6 +28,7 @@ from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.retirements import RetirementWriter
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.round_limiter import RoundLimiter
 from meshfold_mesh.voter.store.statement_writer import StatementWriter
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
@@ -37,20 +38,22 @@ __all__ = ("StreamMonitor", "rules_changed")
 #: Seconds between two rounds of removing and attesting, and between two rounds of expiring and saving.
 SETTLE_S: Final = 1.0
 CHECK_S: Final = 5.0
-#: Attestations that nobody waits for are rate-limited: the burst, and the rounds between later ones.
-ATTEST_BURST: Final = 6
+#: Under steady load, attestations that nobody waits for are stored after this many times `SETTLE_S`.
 ATTEST_ROUNDS: Final = 30
+#: The same for saves. It is shorter, so that a save can follow each round of attestations.
+SAVE_ROUNDS: Final = 27
 #: Without a reason for a check, the stream's totals are compared after this many times `CHECK_S`, and its
 #: routes after that many.
 TOTALS_ROUNDS: Final = 6
 ROUTES_ROUNDS: Final = 120
-#: The number of messages after which the task yields to the event loop.
+#: The most messages in a batch. After each batch, the task yields to the event loop.
 TURN_MESSAGES: Final = 64
 #: Seconds for which messages are collected. Waking up for each one costs more than counting it.
 COLLECT_S: Final = 0.01
 #: Seconds for which a query waits for a new ledger to count the stream.
 COUNT_S: Final = 2.0
 PROBLEM: Final = "durable store"
+LAG_PROBLEM: Final = "counting"
 
 _log = get_logger("meshfold.mesh")
 
@@ -96,8 +99,9 @@ class StreamMonitor:
         self.is_save_due = False
         #: whether the next round must check the stream
         self.is_check_due = False
-        #: when the rate limit of attestations has its full burst again, by the clock of the event loop
-        self._attest_at = 0.0
+        self._attestations = RoundLimiter(ATTEST_ROUNDS * SETTLE_S)
+        self._saves = RoundLimiter(SAVE_ROUNDS * SETTLE_S)
+        self._has_failed = False
         self._rounds = 0
 
     @property
@@ -105,6 +109,11 @@ class StreamMonitor:
         """The ledger, if this voter leads and has opened it."""
         ledger = self._ledger
         return ledger if ledger is not None and ledger.term == self._catalog.leading_term() else None
+
+    @property
+    def is_behind(self) -> bool:
+        """See `CountingLag.is_behind`."""
+        return (ledger := self.current) is not None and ledger.lag.is_behind
 
     async def ledger(self) -> Ledger:
         """Return the ledger, to read it. Raises the same errors as `checked`."""
@@ -295,44 +304,58 @@ class StreamMonitor:
         settled = checked = loop.time()
         try:
             while self.current is ledger:
-                if (message := await reader.poll()) is not None:
-                    await ledger.count(message)
-                    if not reader.has_more and not ledger.urgent:
-                        await reader.collect(COLLECT_S)
-                    elif not message.seq % TURN_MESSAGES:
-                        await asyncio.sleep(0)
-                if reader.caught_up:
-                    ledger.has_counted.set()
-                if ledger.urgent or loop.time() - settled >= SETTLE_S:
+                await self._count_batch(ledger, reader)
+                is_regular = loop.time() - settled >= SETTLE_S
+                if ledger.urgent or is_regular:
                     check = loop.time() - checked >= CHECK_S
-                    await self._settle(ledger, check=check)
-                    settled = loop.time()
-                    checked = settled if check else checked
+                    await self._settle(ledger, is_regular=is_regular, check=check)
+                    settled = loop.time() if is_regular else settled
+                    checked = loop.time() if check else checked
         except StoreDamaged:
             if self.current is ledger:
                 raise
         finally:
+            self._diagnostics.problems.clear(self._stream.problem(LAG_PROBLEM), stopped=True)
             await reader.close()
 
-    async def _settle(self, ledger: Ledger, *, check: bool) -> None:
+    async def _count_batch(self, ledger: Ledger, reader: EntryReader) -> None:
+        clock = self._me.clock
+        if (message := await reader.poll()) is not None:
+            began_ms = clock.mono_ms()
+            await ledger.count([message, *reader.take_upcoming(TURN_MESSAGES - 1)])
+            ledger.lag.record_batch(began_ms, clock.mono_ms(), ledger.counted_age_ms)
+        if reader.caught_up:
+            ledger.has_counted.set()
+        is_at_end = reader.caught_up and not reader.has_more
+        if is_at_end:
+            ledger.lag.record_end()
+        if message is not None:
+            await (reader.collect(COLLECT_S) if is_at_end and not ledger.urgent else asyncio.sleep(0))
+
+    async def _settle(self, ledger: Ledger, *, is_regular: bool, check: bool) -> None:
+        ledger.lag.report(self._diagnostics.problems, self._stream.problem(LAG_PROBLEM))
         try:
             if check:
                 await self._check_if_due(ledger)
             async with self._lock:
                 if self.current is not ledger:
                     return
-                if check:
+                if check and self._has_failed:
+                    # A full store has no room for attestations, so no save follows them.
                     await ledger.expire()
+                elif is_regular:
+                    await ledger.expire_near_quota()
+                if check and ledger.has_fast_writers:
+                    self.is_save_due = ledger.attester.is_due = True
                 await ledger.settle(attest=self._should_attest(ledger))
-                if check or self.is_save_due:
-                    self.is_save_due = False
-                    await ledger.save()
+                await self._save_if_due(ledger, check=check)
                 await self._retirements.store_due(ledger)
                 await self._statements.store_due(ledger)
+            self._has_failed = False
             self._diagnostics.problems.clear(self._stream.problem(PROBLEM))
         except MeshfoldError as error:
             # Keep counting, because in a full store that finds what can be removed.
-            self.is_check_due = ledger.attester.is_due = True
+            self.is_check_due = self._has_failed = True
             self._report(error)
 
     async def _check_if_due(self, ledger: Ledger) -> None:
@@ -346,11 +369,17 @@ class StreamMonitor:
 
     def _should_attest(self, ledger: Ledger) -> bool:
         now = asyncio.get_running_loop().time()
-        interval_s = ATTEST_ROUNDS * SETTLE_S
-        if ledger.attester.has_unsigned and self._attest_at - now <= (ATTEST_BURST - 1) * interval_s:
-            self._attest_at = max(self._attest_at, now) + interval_s
-            return True
-        return ledger.attester.is_due
+        if not (self._has_failed or self._attestations.allows(now, is_awaited=ledger.attester.is_due)):
+            return False
+        self._attestations.record(now, ledger.attester.unsigned_writers)
+        return True
+
+    async def _save_if_due(self, ledger: Ledger, *, check: bool) -> None:
+        now = asyncio.get_running_loop().time()
+        is_due = (check or self.is_save_due) and ledger.is_save_useful
+        if is_due and self._saves.allows(now, is_awaited=self.is_save_due):
+            self.is_save_due = False
+            self._saves.record(now, await ledger.expire_and_save())
 
     async def leave(self) -> None:
         """Before this voter stops: store the last attestations, and save the ledger."""

@@ -203,10 +203,17 @@ class RouteUsage(msgspec.Struct):
         """See `RouteState.lost_events`."""
         return min(sum(self.recorded.lost_events().values()), 2**62)
 
+    @property
+    def _span_seq(self) -> int:
+        return self.spans[-2].last_seq if len(self.spans) > 1 else self.floor_seq - 1
+
+    def row_step_ms(self, writer: bytes, rows: EntryRows) -> int | None:
+        """See `RecordedRows.step_ms`."""
+        return self.recorded.step_ms(writer, rows, span_seq=self._span_seq)
+
     def record_rows(self, writer: bytes, rows: EntryRows, *, is_latest: bool) -> None:
         """Record the rows of the entry that was counted last."""
-        span_seq = self.spans[-2].last_seq if len(self.spans) > 1 else self.floor_seq - 1
-        self.recorded.add(writer, rows, self.newest, span_seq=span_seq)
+        self.recorded.add(writer, rows, self.newest, span_seq=self._span_seq)
         if is_latest:
             self.recorded.keep_newest()
 
@@ -246,6 +253,20 @@ class RouteUsage(msgspec.Struct):
         """
         return self.size_bytes - (self.spans[0].size_bytes if self.spans and self.spans[0].coarse else 0)
 
+    def excess_bytes(self, retention: Retention) -> int:
+        """Return by how much the route exceeds 9/8 of its size limit, beyond which expiry must not wait."""
+        return self.limited_bytes - retention.size_bytes * 9 // 8
+
+    def room(self, retention: Retention) -> tuple[int, float, float]:
+        """Return the bytes and events that fit into the last span without `excess_bytes`, and its end."""
+        span = self.spans[-1]
+        span_bytes = 0 if span.closed else retention.size_bytes // PARTS - span.size_bytes
+        return (
+            min(span_bytes, -self.excess_bytes(retention)),
+            math.inf if retention.events is None else retention.events // PARTS - span.events,
+            _expiry_ns(span.first_ns, retention) - int((retention.age_s or 0) * 1e9),
+        )
+
     def mark_coarse(self) -> None:
         """Mark the current spans as coarse. Call this before lowering the size limit."""
         for span in self.spans:
@@ -268,8 +289,10 @@ class RouteUsage(msgspec.Struct):
         self.charges = {writer: size_bytes for writer, size_bytes in left if size_bytes}
         return refunds
 
-    def add(self, at: StreamOffset, size_bytes: int, events: int | None, retention: Retention) -> None:
-        """Count a message. `events` is None for an attestation."""
+    def add(
+        self, at: StreamOffset, size_bytes: int, events: int | None, retention: Retention, *, entries: int = 1
+    ) -> None:
+        """Count a message, or the sum of several entries up to `at`. `events` is None for an attestation."""
         if not self.spans or (
             len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
         ):
@@ -286,7 +309,7 @@ class RouteUsage(msgspec.Struct):
                 self.last_events = at
             span.entry_seq = at.seq
             self.newest = at
-            span.entries += 1
+            span.entries += entries
             span.events += events
 
     def include_earlier(self, seq: int) -> None:
