@@ -677,3 +677,18 @@ async def test_a_sum_outlasts_batches_and_a_full_batch_gets_no_other_writer_atte
     assert add.call_count == 2 * 3
     assert traffic.attested.total() == 64
     assert not traffic.real.signed.seq
+
+
+async def test_expiry_waits_for_the_next_save_unless_a_writer_is_near_its_quota() -> None:
+    traffic = Traffic(0)
+    await traffic.open()
+    real = traffic.real
+    real.routes[PLAIN] = structs.replace(real.routes[PLAIN], retention=Retention(None, SIZE_BYTES, 3))
+    real.quotas.fixed["edge"] = 70_000
+    for entries in (1, 2, 3, 1):
+        await real.count([traffic.entry(size=10_000)])
+        await real.expire_near_quota()
+        await real.settle(attest=False)
+        assert real.usage(PLAIN).entries == entries
+    assert traffic.catalog.usage(PLAIN, real.head.generation).floor_seq == real.counted.seq
+    assert not real.quotas.nodes_near_quota()

@@ -13,10 +13,11 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.errors import StoreUnavailable
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
-from meshfold_mesh.voter.store import round_limiter, stream_monitor
+from meshfold_mesh.voter.store import ledger, round_limiter, stream_monitor
 from meshfold_mesh.voter.store.attester import Attester
 from meshfold_mesh.voter.store.counting_lag import CountingLag
 from meshfold_mesh.voter.store.ledger import Ledger
@@ -51,6 +52,30 @@ async def test_growing_and_expiring_routes_are_saved_twice_a_minute(simulated_me
     for route in (by_age, by_count):
         state = (await edge.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
         assert state is not None and 15 <= state.events <= 35
+
+
+async def test_a_fast_writer_does_not_wait_for_the_regular_save(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(round_limiter, "BURST", 1)
+    monkeypatch.setattr(ledger, "UNSAVED_BYTES_MAX", 1000)
+    edge = await simulated_mesh.start("edge")
+    await publish_for(simulated_mesh, edge, 26, WATTS)
+    assert edge.share(WATTS).counters["unconfirmed"] <= 9
+
+
+async def test_events_expire_while_the_store_is_too_full_for_attestations(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    route = mf.route("edge/meter/volts", int, retention="8s")
+    edge = await simulated_mesh.start("edge")
+    with patch.object(
+        Attester, "_sign", side_effect=StoreUnavailable("full", path="jetstream", because="full")
+    ):
+        await edge.publish(route, 1, until="broker")
+        await simulated_mesh.advance(16)
+        state = (await edge.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
+    assert state is not None and state.expired_events
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import Address
 from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.protocol.subjects import Subjects
@@ -129,7 +130,7 @@ class Attester:
 
     async def _sign_route(self, address: str, tags: list[bytes]) -> None:
         """Store one attestation at a time, because one that is overtaken on its route counts as a copy."""
-        parsed = Address.parse(address)
+        parsed = parse_address(address)
         for tag in tags:
             entries = self._unsigned[address, tag]
             while some := entries[:DIGESTS_MAX]:

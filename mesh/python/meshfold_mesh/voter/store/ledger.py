@@ -20,6 +20,7 @@ from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import VOTER_SCHEMA_TAG, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
+from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.purge import Tombstone
@@ -240,7 +241,7 @@ class Ledger:
         if kind == "sc":
             return label.writer in self.attester.signers and self._add(address, kind, message, label)
         if address not in self._addresses:
-            self._addresses[address] = Address.parse(address), self._stream.entries_subject(address)
+            self._addresses[address] = parse_address(address), self._stream.entries_subject(address)
         parsed, entries_subject = self._addresses[address]
         if kind == "s" and message.subject != entries_subject:
             return False
@@ -389,11 +390,7 @@ class Ledger:
 
     async def expire_near_quota(self) -> None:
         """Like `expire`, for the nodes that use more than half of their quota, and may wait for the space."""
-        quotas = self.quotas
-        nodes = {
-            node for node, used_bytes in quotas.used.items() if 2 * used_bytes > quotas.limit_bytes(node)
-        }
-        await self._expire(self._usages.charged_to(nodes))
+        await self._expire(self._usages.charged_to(self.quotas.nodes_near_quota()))
 
     async def _expire(self, addresses: set[str]) -> None:
         # Use the earlier of the two clocks, so that one wrong clock cannot cause deletions.

@@ -70,6 +70,7 @@ class Quotas:
         #: by alias: the charges of its newest ledger
         self.streams: dict[str, Charges] = {}
         self._overdrawn: Counter[str] = Counter()
+        self._near_quota: set[str] = set()
 
     def open(self, alias: str, measured_bytes: int, fixed: dict[str, int]) -> Charges:
         """Return empty charges for a new ledger of a stream, and take the settings of the control log."""
@@ -91,12 +92,20 @@ class Quotas:
 
     def used_bytes(self, node: str) -> int:
         """What a node has in the store."""
-        return sum(charges.used[node] for charges in self.streams.values())
+        # `admit` runs for each entry, and generator expressions would take most of its time.
+        used_bytes = 0
+        for charges in self.streams.values():
+            used_bytes += charges.used.get(node, 0)
+        return used_bytes
 
     @property
     def stream_limit_bytes(self) -> int:
         """The lowest limit of any stream, so that no node can fill one; 0 if none has a limit."""
-        return min((own.limit_bytes for own in self.streams.values() if own.limit_bytes), default=0)
+        lowest_bytes = 0
+        for own in self.streams.values():
+            if own.limit_bytes:
+                lowest_bytes = min(lowest_bytes or own.limit_bytes, own.limit_bytes)
+        return lowest_bytes
 
     @property
     def capacity_bytes(self) -> int:
@@ -120,22 +129,36 @@ class Quotas:
         """The quota of a node, as it is now."""
         if node in self.fixed:
             return self.fixed[node]
-        kept_free = sum(max(0, size_bytes - self.used_bytes(name)) for name, size_bytes in self.fixed.items())
-        pool_bytes = self.pool_bytes - kept_free
-        others_bytes = sum(own.total_bytes - own.used[node] for own in self.streams.values())
-        limit_bytes, is_stated = self._by_rules(node, self.pool_bytes)
+        pool_bytes = self.pool_bytes
+        limit_bytes, is_stated = self._by_rules(node, pool_bytes)
+        for name, size_bytes in self.fixed.items():
+            pool_bytes -= max(0, size_bytes - self.used_bytes(name))
+        others_bytes = 0
+        for own in self.streams.values():
+            others_bytes += own.total_bytes - own.used.get(node, 0)
         return min(
             limit_bytes,
             max(0, pool_bytes - others_bytes) if is_stated else fair_share(pool_bytes, others_bytes),
         )
+
+    def nodes_near_quota(self) -> set[str]:
+        """Return the nodes that have written beyond half of their quota, and still use that much."""
+        self._near_quota = {
+            node for node in self._near_quota if 2 * self.used_bytes(node) > self.limit_bytes(node)
+        }
+        return set(self._near_quota)
 
     def admit(self, node: str, size_bytes: int) -> bool:
         """Return whether a node's next message is accepted.
 
         Beyond the node's quota, the message is charged to its overdraft.
         """
-        if self.used_bytes(node) + size_bytes <= self.limit_bytes(node):
-            del self._overdrawn[node]
+        needed_bytes = self.used_bytes(node) + size_bytes
+        limit_bytes = self.limit_bytes(node)
+        if 2 * needed_bytes > limit_bytes:
+            self._near_quota.add(node)
+        if needed_bytes <= limit_bytes:
+            self._overdrawn.pop(node, None)
             return True
         if self._overdrawn[node] + size_bytes > 2 * self.credit_bytes + CREDIT_BYTES:
             return False
