@@ -17,6 +17,7 @@ from benchmarks.workloads import (
     calls,
     camera,
     catch_up,
+    full_store,
     gateways,
     history,
     http_api,
@@ -56,6 +57,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "fleet": jobs.measure_fleet,
     "fleet-workers": jobs.measure_workers,
     "fleet-saturation": jobs.measure_saturation,
+    "full-store": full_store.measure,
     "floor": jobs.measure_floor,
     "steady": jobs.measure_steady,
     "bulk": jobs.measure_bulk,
@@ -68,9 +70,12 @@ WORKLOADS: Final[dict[str, _Workload]] = {
 
 def _medians(name: str, runs: int, *, quick: bool) -> list[Comparison]:
     results: list[list[Comparison]] = []
-    # These count bytes for minutes, and vary little.
+    # These take minutes, and vary little.
     for run in range(
-        1 if quick or name in ("idle", "gateway-disk", "gateway-traffic", "slow-sensor", "history") else runs
+        1
+        if quick
+        or name in ("idle", "gateway-disk", "gateway-traffic", "slow-sensor", "history", "full-store")
+        else runs
     ):
         sys.stderr.write(f"measuring {name}, run {run + 1}\n")
         results.append(WORKLOADS[name](quick=quick))

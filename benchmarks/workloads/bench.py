@@ -191,10 +191,11 @@ class Bench(contextlib.ExitStack):
         self.callback(process.kill)
         self._pids[name] = process.pid
 
-    def mesh(self, *, is_strict: bool = False) -> LocalMesh:
+    def mesh(self, *, is_strict: bool = False, voter: type[Member] = Member) -> LocalMesh:
         """Return the mesh. The first call starts its broker and its voter.
 
         :param is_strict: whether the broker syncs each write
+        :param voter: the class of the role `self.voter`
         """
         if self._mesh is None:
             sync_interval = "always" if is_strict else SYNC_INTERVAL
@@ -202,7 +203,7 @@ class Bench(contextlib.ExitStack):
             assert self._mesh.server is not None
             self._pids["broker"] = self._mesh.server.pid
             self._port = self._mesh.server.port
-            self.member("hub", Member)
+            self.voter = self.member("hub", voter)
         return self._mesh
 
     def member(self, name: str, kind: type[Member], *, works: bool = False) -> Role:

@@ -97,12 +97,13 @@ class Scrubber:
                 addresses = [address for address in ledger.routes if everything or address in due]
                 # The monitor reports a store that does not work.
                 with contextlib.suppress(MeshfoldError):
-                    if not await self._are_readable(ledger, addresses):
+                    if not await self.are_readable(ledger, addresses):
                         ledger.damaged = True
             all_at = loop.time() + EVERY_S if everything else all_at
             await asyncio.sleep(PAUSE_S)
 
-    async def _are_readable(self, ledger: Ledger, addresses: list[str]) -> bool:
+    async def are_readable(self, ledger: Ledger, addresses: list[str]) -> bool:
+        """Read the headers of routes in one pass. Return False if the stream lacks a counted entry."""
         by_subject = {
             self._stream.entries_subject(address): _ExpectedEntries(usage)
             for address in addresses
