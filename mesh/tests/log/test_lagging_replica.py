@@ -36,7 +36,7 @@ async def test_a_query_returns_the_events_that_its_replica_lacks(
         return Consumer(config, lagging.pop() if lagging and config.filters else stream, *others)
 
     monkeypatch.setattr("meshfold_testing.broker.open_stream.Consumer", place)
-    monkeypatch.setattr(StoreStream, "_is_clustered", True, raising=False)
+    monkeypatch.setattr(StoreStream, "is_clustered", True, raising=False)
     events = (await office.latest(route)).values() if is_latest else await office.history(route)
     assert sorted(values(list(events))) == [0, 1, 2, 3]
     assert not lagging

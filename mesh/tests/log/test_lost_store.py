@@ -244,7 +244,7 @@ async def test_the_voters_do_not_disturb_a_cluster_that_has_to_delete_an_old_str
     await publish(meter, [1])
     refuse = Mock(side_effect=ApiError(400, 10065, "subjects overlap with an existing stream"))
     with monkeypatch.context() as patch:
-        patch.setattr(StoreStream, "_is_clustered", True)
+        patch.setattr(StoreStream, "is_clustered", True)
         patch.setattr("meshfold_testing.broker.jetstream.JetStreamApi._read_config", refuse)
         mesh.wipe_broker()
         await mesh.advance("30s")

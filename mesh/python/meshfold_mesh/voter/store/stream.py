@@ -202,7 +202,8 @@ class StoreStream:
         return self._loop.time() < self._degraded_until
 
     @property
-    def _is_clustered(self) -> bool:
+    def is_clustered(self) -> bool:
+        """Whether the server is part of a cluster."""
         return bool(self._connection.transport.server.get("cluster"))
 
     @property
@@ -220,7 +221,7 @@ class StoreStream:
 
     async def _promptly(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Make a call that a reader waits for. It must be idempotent."""
-        if not self._is_clustered:
+        if not self.is_clustered:
             return await call()
 
         async def later(seconds: float) -> T:
@@ -266,7 +267,7 @@ class StoreStream:
     async def end_seq(self, name: str, subjects: Sequence[str], seq: int, since_ns: int) -> int:
         """Return `FollowResponse.end_seq` for a consumer with these arguments of `consume`."""
         # A direct consumer is at the leader. Several subjects would each need a call.
-        if not self._is_clustered or self._degraded or len(subjects) != 1:
+        if not self.is_clustered or self._degraded or len(subjects) != 1:
             return 0
         last = await self._promptly(lambda: self.message(name, last_by_subj=subjects[0]))
         return last.seq if last is not None and (last.seq >= seq if seq else last.time_ns >= since_ns) else 0
@@ -292,20 +293,24 @@ class StoreStream:
             "subjects": self._subjects,
             "storage": "file",
             "discard": "new",
-            "num_replicas": STREAM_REPLICAS if self._is_clustered else 1,
+            "num_replicas": STREAM_REPLICAS if self.is_clustered else 1,
         }
         try:
             await self._call(
                 f"STREAM.CREATE.{name}", _ApiResponse, **config, max_consumers=STREAM_CONSUMERS_MAX
             )
         except StoreUnavailable as error:
-            if error.fields.get("err_code") == SUBJECTS_OVERLAP and self._is_clustered:
+            if error.fields.get("err_code") == SUBJECTS_OVERLAP and self.is_clustered:
                 self._create_at = self._loop.time() + ORPHAN_CHECK_S
             if error.fields.get("err_code") != TOO_MANY_CONSUMERS:
                 raise
             # The account has a lower limit, which then applies.
             await self._call(f"STREAM.CREATE.{name}", _ApiResponse, **config)
         return name
+
+    async def step_down(self, name: str, successor: str) -> None:
+        """Ask the leader of the stream to transfer its leadership to another server."""
+        await self._call(f"STREAM.LEADER.STEPDOWN.{name}", _ApiResponse, placement={"preferred": successor})
 
     @property
     def _probe(self) -> str:

@@ -24,6 +24,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_mesh.protocol.streams import new_generation
+from meshfold_mesh.voter.store.leader_balancer import LeaderBalancer
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.retirements import RetirementWriter
@@ -75,6 +76,7 @@ class StreamMonitor:
         diagnostics: Diagnostics,
         catalog: StoreCatalog,
         stream: StoreStream,
+        balancer: LeaderBalancer,
         quotas: Quotas,
         revocations: RevocationTimes,
         retirements: RetirementWriter,
@@ -88,6 +90,7 @@ class StreamMonitor:
         self._diagnostics = diagnostics
         self._catalog = catalog
         self._stream = stream
+        self._balancer = balancer
         self._quotas = quotas
         self._revocations = revocations
         self._ledger: Ledger | None = None
@@ -237,7 +240,7 @@ class StreamMonitor:
 
     async def _begin(self, name: str | None, last: StreamHead | None) -> StreamHead:
         """Begin a generation."""
-        name = name or await self._stream.create()
+        name = name or await self._balancer.create(self._stream)
         head = StreamHead(name, new_generation(self._stream.alias))
         if last is not None:
             cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._me.clock.now_ms() * 10**6)

@@ -22,6 +22,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import Quota, StoreSummary, StreamSummary
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.voter.store.expired_writers import ExpiredWriters
+from meshfold_mesh.voter.store.leader_balancer import LeaderBalancer
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.retirements import RetirementWriter
@@ -78,6 +79,9 @@ class StoreStreams:
         self._streams: dict[str, ManagedStream] = {}
         self._tasks: dict[str, list[asyncio.Task[None]]] = {}
         self._changed = asyncio.Event()
+        self._balancer = LeaderBalancer(
+            lambda: [self.named(alias).stream for alias in catalog.streams.aliases]
+        )
         self.quotas = Quotas(catalog.rules.store_limit_bytes)
 
     def named(self, alias: str) -> ManagedStream:
@@ -118,6 +122,7 @@ class StoreStreams:
             diagnostics=self._diagnostics,
             catalog=catalog,
             stream=stream,
+            balancer=self._balancer,
             quotas=self.quotas,
             revocations=self._revocations,
             retirements=RetirementWriter(me, self._trust, catalog, entries, self._revocations),
