@@ -12,11 +12,10 @@ from mesh.tests.support.models import Model, Steps, check_model, next_state
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import StoreDamaged
 from meshfold_core.operators.state_changes import Increment
-from meshfold_mesh.consumers.checkpoints import disk
+from meshfold_mesh.consumers.checkpoints import disk, saved_offset
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints, FailoverMarker
 from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, unframed
-from meshfold_mesh.consumers.handlers import saved_offset
-from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
+from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.log import ProducerId, ReaderOffset
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.local_store import LocalStore

@@ -22,13 +22,13 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters, Removal
 from meshfold_mesh.consumers.handlers.crash_loop_detector import STRIKES_MAX, CrashLoopDetector
 from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
 from meshfold_mesh.consumers.handlers.handler_state import HandlerHeader, HandlerState
 from meshfold_mesh.consumers.handlers.partition_inputs import HandlerPartitionInputs
-from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.assignment import task_names

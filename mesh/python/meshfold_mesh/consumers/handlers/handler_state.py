@@ -22,10 +22,10 @@ from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
+from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.handlers.crash_loop_detector import CrashHistory
-from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
