@@ -19,7 +19,7 @@ from meshfold.connectors import Setup
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters, producer_shares
 from meshfold_mesh.log.entry import ProducerId, Sections
-from meshfold_mesh.log.offset import SOURCES_MAX, ReaderOffset
+from meshfold_mesh.log.offset import ONE_ROUTE_SOURCES_MAX, ReaderOffset
 from meshfold_mesh.protocol.limits import INVALID_VALUES
 from meshfold_mesh.protocol.store import Retention
 
@@ -224,10 +224,10 @@ def test_invented_producers_of_one_route_do_not_evict_other_routes_from_an_offse
     offset = ReaderOffset()
     honest = b"truck-1 " + bytes(16)
     offset.touch(honest).add(1, 5)
-    for number in range(SOURCES_MAX + 10):
+    for number in range(ONE_ROUTE_SOURCES_MAX + 10):
         offset.touch(b"truck-2 " + number.to_bytes(16))
     offset.touch(b"truck-3 " + bytes(16))
-    assert offset.has(honest, 1, 5) and len(offset.sources) == SOURCES_MAX
+    assert offset.has(honest, 1, 5) and len(offset.sources) == ONE_ROUTE_SOURCES_MAX + 2
 
 
 @each_of(["handler", "pipe"])

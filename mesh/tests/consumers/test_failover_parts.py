@@ -88,7 +88,7 @@ class Host:
     def commit(self, after_s: float = 0.0) -> None:
         self.clock.advance(after_s)
         self.graph.advance()
-        parts, outputs = self.graph.capture(b"", whole=False)
+        parts, outputs = self.graph.capture(None, whole=False)
         assert self.changelog.apply(self.changelog.change(1, self.changelog.number + 1, parts, outputs))
         self.graph.task.committed(outputs)
         producer_id = self.graph.producer_id

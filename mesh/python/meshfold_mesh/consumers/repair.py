@@ -60,7 +60,7 @@ async def discard_if_requested(
     if (command := await pending_repair(context, task, failover=not checkpoints.is_local)) is None:
         return None
     kept = {name: part for name, part in checkpoints.state.parts.items() if name == ASSIGNMENT}
-    kept |= task.salvage(context, checkpoints.state.parts)
+    kept |= task.salvage(context, checkpoints.state.joined())
     await checkpoints.commit(kept, [], checkpoints.producer_id.with_incarnation(os.urandom(8)), 0)
     _log.warning("%s: the checkpoint and its dead letters were discarded by a command", task.name.text)
     return command

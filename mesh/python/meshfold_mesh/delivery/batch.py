@@ -83,6 +83,8 @@ class Batch(msgspec.Struct, frozen=True):
     is_out_of_order: bool = False
     #: The seed and the group of its `ProducerId`, joined. It is empty if the producer is a node.
     seed: bytes = b""
+    #: See `ReaderOffset.may_repeat`.
+    may_repeat: bool = False
 
     @property
     def first_stored_ns(self) -> int:

@@ -165,6 +165,8 @@ class Intake:
         )
 
     def _taints_of(self, batch: Batch, taints: Sequence[Taint]) -> tuple[Taint, ...]:
+        if batch.may_repeat:
+            taints = (*taints, Taint.DELIVERY_DUPLICATED)
         if batch.late:
             return (*self.taints, *taints, Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
         return (*self.taints, *taints)

@@ -75,7 +75,7 @@ SNAPSHOT_SCHEMA: Final = b"snapshot"
 OFFSET_BYTES: Final = 8
 MAC_BYTES: Final = 16
 TICKETS_CACHED: Final = 256
-PRODUCERS_CACHED: Final = 4096
+PRODUCERS_CACHED: Final = 16_384
 #: The schema tag of an entry whose frames have several schemas. Other tags are the start of a schema's id.
 ANY_SCHEMA: Final = bytes(4)
 #: That of an entry which a node stores as a voter. Its labels are numbered apart from those as a writer.

@@ -6,8 +6,7 @@ The events' sequence numbers determine what is new. The position in the stream i
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import pairwise
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
@@ -19,13 +18,18 @@ from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState
+from meshfold_mesh.log.offset_table import OffsetTable, keys_by_prefix
+from meshfold_mesh.log.position import CLOCK_SKEW_NS
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
 
 __all__ = (
     "EARLIER_RUNS",
+    "ONE_ROUTE_SOURCES_MAX",
+    "PRODUCERS_MAX",
     "SOURCES_MAX",
+    "TABLES",
     "TIMES",
     "PassedCount",
     "ReaderOffset",
@@ -33,12 +37,17 @@ __all__ = (
     "UnfinishedRange",
 )
 
-#: Maximum number of incarnations in an offset. Beyond that, the one that has been silent longest is evicted.
-SOURCES_MAX: Final = 4096
-#: A route with more of them evicts its own, so that its writer cannot make a reader repeat other routes.
-ROUTE_SOURCES_MAX: Final = 512
-#: Maximum number of producers whose states an offset keeps.
+#: Maximum number of producers whose states an offset keeps: one for each member of the largest mesh.
 PRODUCERS_MAX: Final = 16_384
+#: The newest runs of one producer whose numbers an offset keeps.
+RUNS_MAX: Final = 4
+#: Maximum number of sources in an offset, which includes `TIMES` and `EARLIER_RUNS`, and of those of one
+#: route. Beyond that, the one that has been silent longest is evicted.
+SOURCES_MAX: Final = PRODUCERS_MAX * (RUNS_MAX + 2)
+ONE_ROUTE_SOURCES_MAX: Final = 32_768
+#: In a full offset, a route with more of them evicts its own, so that its writer cannot make a reader repeat
+#: other routes.
+ROUTE_SOURCES_MAX: Final = 512
 #: Maximum number of gaps per incarnation that can still be filled. Beyond that, the oldest is abandoned.
 GAPS_MAX: Final = 256
 #: A source named route tag + this + sender holds no sequence numbers, but the times of that sender's frames
@@ -47,8 +56,6 @@ TIMES: Final = b"times of"
 #: A source named route tag + this + producer holds the times of that producer's earlier runs, whose sequence
 #: numbers were evicted.
 EARLIER_RUNS: Final = b"runs of "
-#: The newest runs of one producer whose numbers an offset keeps.
-RUNS_MAX: Final = 4
 #: Entries whose unfinished events an offset counts one by one. Further ones are added to the last.
 UNFINISHED_ENTRIES_MAX: Final = 64
 
@@ -170,6 +177,11 @@ def _sum_of(counts: Sequence[PassedCount]) -> PassedCount | None:
     return PassedCount(min(generations, default=""), newest_seq, sum(count.events for count in counts))
 
 
+def _largest_route(table: dict[bytes, Any]) -> Collection[bytes]:
+    """Return the keys of the route with the most entries."""
+    return max(keys_by_prefix(table, 8).values(), key=len)
+
+
 class UnfinishedRange(NamedTuple):
     """Consecutive events that were read, and must come again."""
 
@@ -219,6 +231,22 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     #: For a reader that holds frames back (`HomeOrder`): the last entry that it has read. Of those after
     #: `stream_offset`, it has passed the frames before the last one of each producer.
     read_ahead: StreamOffset = StreamOffset()
+    #: By route tag: the newest timestamp of an evicted source. Earlier batches cannot be deduplicated.
+    evicted: dict[bytes, int] = {}
+
+    def track_changes(self) -> None:
+        """Make each table an `OffsetTable`. Idempotent."""
+        for name in TABLES:
+            if not isinstance(table := getattr(self, name), OffsetTable):
+                setattr(self, name, OffsetTable(table))
+
+    def runs_of(self, name: bytes) -> dict[bytes, SequenceRanges]:
+        """Return the sources of a producer, which is named by route tag + producer."""
+        return {source: self.sources[source] for source in keys_by_prefix(self.sources, 16).get(name, ())}
+
+    def producers_of(self, tag: bytes) -> dict[bytes, ProducerState]:
+        """Return the entries of `producers` for the route with this tag."""
+        return {name: self.producers[name] for name in keys_by_prefix(self.producers, 8).get(tag, ())}
 
     def check_invariants(self) -> None:
         """Assert that the numbers of each source are valid, and that the counts are within their bounds."""
@@ -237,12 +265,10 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         producers = self.producers
         producers[name] = state
         if len(producers) > PRODUCERS_MAX:
-            ((tag, count),) = Counter(other[:8] for other in producers).most_common(1)
-            prefix = tag if count > ROUTE_SOURCES_MAX else b""
-            ages = sorted(
-                (known.stored_ns, other) for other, known in producers.items() if other.startswith(prefix)
-            )
-            for _, other in ages[: max(1, count // 2)]:
+            crowded = _largest_route(producers)
+            names = crowded if len(crowded) > ROUTE_SOURCES_MAX else producers
+            ages = sorted((producers[other].stored_ns, other) for other in names)
+            for _, other in ages[: max(1, len(crowded) // 2)]:
                 del producers[other]
 
     def restore_producers(self, unfinished: Sequence[Batch]) -> None:
@@ -287,14 +313,38 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             return False
         return seen.leading(first, last) > last - first
 
-    def touch(self, source: bytes) -> SequenceRanges:
-        """Return the numbers of a source, to add to them."""
-        seen = self.sources[source] = self.sources.pop(source) if source in self.sources else SequenceRanges()
-        if len(self.sources) > SOURCES_MAX:
-            ((route_tag, count),) = Counter(other[:8] for other in self.sources).most_common(1)
-            prefix = route_tag if count > ROUTE_SOURCES_MAX else b""
-            del self.sources[next(other for other in self.sources if other.startswith(prefix))]
+    def touch(self, source: bytes, route_sources_max: int = ONE_ROUTE_SOURCES_MAX) -> SequenceRanges:
+        """Return the numbers of a source, to add to them at once."""
+        sources = self.sources
+        if (seen := sources.get(source)) is not None:
+            if next(reversed(sources)) != source:
+                del sources[source]
+            sources[source] = seen
+            return seen
+        seen = sources[source] = SequenceRanges()
+        if len(sources) > min(route_sources_max, SOURCES_MAX):
+            self.track_changes()
+            if len(own := keys_by_prefix(self.sources, 8)[source[:8]]) > route_sources_max:
+                self._evict(next(iter(own)))
+            elif len(sources) > SOURCES_MAX:
+                crowded = _largest_route(self.sources)
+                self._evict(next(iter(crowded if len(crowded) > ROUTE_SOURCES_MAX else sources)))
         return seen
+
+    def _evict(self, source: bytes) -> None:
+        seen = self.sources.pop(source)
+        is_compacted = source[8:16] == EARLIER_RUNS
+        hlc = seen.last if is_compacted else seen.last_hlc
+        state = self.producers.get(source[:8] + source[16:] if is_compacted else source[:16], ProducerState())
+        if stored_ns := max(state.stored_ns, self.stream_offset.time_ns):
+            # A false timestamp must not taint the other writers of its route for ever.
+            hlc = min(hlc, (stored_ns + CLOCK_SKEW_NS) // 10**6 << 16)
+        if hlc > self.evicted.get(source[:8], 0):
+            self.evicted[source[:8]] = hlc
+
+    def may_repeat(self, batch: Batch) -> bool:
+        """Return whether a batch that seems new may be a duplicate, because sources were evicted."""
+        return batch.hlc <= self.evicted.get(batch.route.addr.tag, -1)
 
     def is_of_earlier_run(self, source: bytes, hlc: int) -> bool:
         """Return whether a batch with this timestamp belongs to a run of the source that was read and then
@@ -314,7 +364,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         :param until_ms: runs that end after this time are kept, too
         """
         gaps = [gap for gap in self.producers.get(source[:16], ProducerState()).gaps if gap.ends]
-        runs = [(seen.last_hlc, other) for other, seen in self.sources.items() if other[:16] == source[:16]]
+        runs = [(seen.last_hlc, other) for other, seen in self.runs_of(source[:16]).items()]
         for _, other in sorted(runs)[:-RUNS_MAX]:
             seen = self.sources[other]
             is_ahead = until_ms is not None and seen.last_hlc >> 16 > until_ms
@@ -344,7 +394,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
                 entry_seq = events.entry_seq
             entry = events.source[:8], entry_seq
             entries[entry] = entries.get(entry, 0) + events.last - events.first + 1
-        sources = dict(self.sources)
+        sources = self.sources.copy()
         for source, lacking in spans.items():
             lacking.sort()
             sources[source] = sources.get(source, SequenceRanges([(1, lacking[-1][1])])).without(lacking)
@@ -353,13 +403,13 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             self,
             stream_offset=stream_offset,
             sources=sources,
-            passed=dict(self.passed),
+            passed=self.passed.copy(),
             again=again,
-            rows=dict(self.rows),
-            ahead=dict(self.ahead),
-            reports=dict(self.reports),
-            producers=dict(self.producers),
-            unclaimed=dict(self.unclaimed),
+            rows=self.rows.copy(),
+            ahead=self.ahead.copy(),
+            reports=self.reports.copy(),
+            producers=self.producers.copy(),
+            unclaimed=self.unclaimed.copy(),
         )
 
     def finished(self, route: Route[Any]) -> PassedCount | None:
@@ -447,4 +497,8 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             raise DecodeError(f"not an offset: {error}", reason="decode", schema="offset") from None
 
 
+#: The fields with an entry for each producer, route or outbox.
+TABLES: Final = tuple(
+    name for name, value in msgspec.structs.asdict(ReaderOffset()).items() if isinstance(value, dict)
+)
 _OFFSET: Final = Codec("log.reader_offset", ReaderOffset)

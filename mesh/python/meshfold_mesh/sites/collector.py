@@ -43,6 +43,8 @@ __all__ = ("CollectedFrame", "FrameCollector", "first_cursor")
 
 #: The collector stops adding frames to a result at this size.
 BUNDLE_BYTES: Final = 64 * 1024
+#: The runs whose numbers a cursor keeps. The readers at the other site drop the duplicates of earlier ones.
+RUNS_MAX: Final = 4096
 
 
 class _Cursor(msgspec.Struct, array_like=True):
@@ -284,7 +286,7 @@ class FrameCollector:
         """
         cursor = self._cursor
         source = bytes.fromhex(site) + header.sender_tag + header.incarnation
-        frames = cursor.frames.touch(source + header.generation.to_bytes(4))
+        frames = cursor.frames.touch(source + header.generation.to_bytes(4), RUNS_MAX)
         number = header.frame_ctr // 2 + 1
         if frames.leading(number, number):
             return False
@@ -292,7 +294,7 @@ class FrameCollector:
         late = number < frames.last
         frames.add(number, number)
         if count := events_of(header):
-            events = cursor.events.touch(source)
+            events = cursor.events.touch(source, RUNS_MAX)
             if late and events.ranges and events.ranges[0][0] < header.first_seq:
                 cursor.skipped = max(0, cursor.skipped - count)
             elif events.ranges and not follows:

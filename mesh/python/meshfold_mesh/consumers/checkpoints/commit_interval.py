@@ -2,7 +2,7 @@
 
 The first result after a quiet period is committed at once. Results that follow within the interval share a
 checkpoint. The interval grows with what a round of checkpoints costs the node: the partitions of the consumer
-that are committing, and the producers in an offset.
+that are committing, and the producers that have changed in an offset.
 
 This module uses no network and no clock.
 """

@@ -6,7 +6,7 @@ The offset is large if a route has many producers, so only its changes are appen
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -14,17 +14,14 @@ from meshfold_core.operators.state_changes import Increment
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.offset import TABLES, ReaderOffset
+from meshfold_mesh.log.offset_table import TableVersion, changed_keys, version_of
 
 __all__ = ("SavedOffset",)
 
 _PART: Final = "offset"
 #: A smaller offset is always written whole.
 SMALL_BYTES: Final = 512
-#: The fields with an entry for each producer, route or outbox.
-_TABLES: Final = tuple(
-    name for name, value in msgspec.structs.asdict(ReaderOffset()).items() if isinstance(value, dict)
-)
 
 
 class _OffsetChange(msgspec.Struct, array_like=True):
@@ -34,7 +31,8 @@ class _OffsetChange(msgspec.Struct, array_like=True):
     removed: dict[str, list[Any]] = {}
 
 
-_CHANGE: Final = Codec("handler.offset", _OffsetChange)
+_Versions: TypeAlias = dict[str, TableVersion | None]
+_CHANGE: Final = Codec("consumer.offset", _OffsetChange)
 
 
 class SavedOffset:
@@ -52,6 +50,9 @@ class SavedOffset:
         for data in unframed(saved.get(_PART, b"")):
             self._apply(bytes(data))
         self._captured: tuple[bool, bytes] = (False, b"")
+        #: the versions of the tables that the last checkpoint and the last capture were taken from
+        self._versions: _Versions = {}
+        self._captured_versions: _Versions = {}
         register_invariants(self)
 
     def check_invariants(self) -> None:
@@ -69,12 +70,36 @@ class SavedOffset:
             self._captured = True, b""
             return {}
         saved = self.offset
-        if whole or saved is None or self._whole_bytes < max(SMALL_BYTES, self._appended_bytes):
+        is_small = self._whole_bytes < SMALL_BYTES
+        self._captured_versions = (
+            {} if is_small else {name: version_of(getattr(offset, name)) for name in TABLES}
+        )
+        if whole or saved is None or is_small or self._whole_bytes < self._appended_bytes:
             self._captured = True, _CHANGE.encode(_OffsetChange(offset))
             return {_PART: framed(self._captured[1])}
-        data = b"" if offset == saved else _CHANGE.encode(_difference(saved, offset))
+        change = self._difference(saved, offset)
+        data = b"" if change == _OffsetChange(_without_tables(saved)) else _CHANGE.encode(change)
         self._captured = False, data
         return {_PART: Increment(data and framed(data))}
+
+    def _difference(self, before: ReaderOffset, after: ReaderOffset) -> _OffsetChange:
+        change = _OffsetChange(_without_tables(after))
+        for name in TABLES:
+            old = getattr(before, name)
+            new = getattr(after, name)
+            keys = changed_keys(self._versions.get(name), self._captured_versions[name])
+            for key in new | old if keys is None else keys:
+                if key not in new:
+                    if key in old:
+                        change.removed.setdefault(name, []).append(key)
+                elif old.get(key) != new[key]:
+                    getattr(change.offset, name)[key] = new[key]
+        return change
+
+    @property
+    def captured_bytes(self) -> int:
+        """The size of the last capture."""
+        return len(self._captured[1])
 
     @staticmethod
     def parts_of(offset: ReaderOffset | None) -> dict[str, bytes]:
@@ -84,6 +109,7 @@ class SavedOffset:
     def committed(self) -> None:
         """Record that the last capture was stored."""
         is_whole, data = self._captured
+        self._versions = self._captured_versions
         if is_whole:
             self.offset = None
         if data:
@@ -97,7 +123,8 @@ class SavedOffset:
             self._appended_bytes = 0
             return
         self._appended_bytes += len(data)
-        for name in _TABLES:
+        self.offset.track_changes()
+        for name in TABLES:
             table = getattr(self.offset, name)
             changed = getattr(change.offset, name)
             # The most recently seen entries are at the end.
@@ -108,12 +135,5 @@ class SavedOffset:
         self.offset = change.offset
 
 
-def _difference(before: ReaderOffset, after: ReaderOffset) -> _OffsetChange:
-    change = _OffsetChange(msgspec.structs.replace(after))
-    for name in _TABLES:
-        old = getattr(before, name)
-        new = getattr(after, name)
-        setattr(change.offset, name, {key: value for key, value in new.items() if old.get(key) != value})
-        if removed := [key for key in old if key not in new]:
-            change.removed[name] = removed
-    return change
+def _without_tables(offset: ReaderOffset) -> ReaderOffset:
+    return msgspec.structs.replace(offset, **{name: {} for name in TABLES})

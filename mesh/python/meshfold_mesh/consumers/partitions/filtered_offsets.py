@@ -62,6 +62,7 @@ def _with_routes(offset: ReaderOffset, addresses: Collection[Address], *, keep: 
         again=[entry for entry in offset.again if (entry[0] in tags) == keep],
         first_keys={text: epochs for text, epochs in offset.first_keys.items() if (text in texts) == keep},
         producers={name: state for name, state in offset.producers.items() if (name[:8] in tags) == keep},
+        evicted={tag: hlc for tag, hlc in offset.evicted.items() if (tag in tags) == keep},
         route_offsets={tag: read for tag, read in offset.route_offsets.items() if (tag in tags) == keep},
     )
 
@@ -76,4 +77,5 @@ def _joined(offset: ReaderOffset, parts: Sequence[ReaderOffset]) -> ReaderOffset
         joined.first_keys |= part.first_keys
         joined.producers |= part.producers
         joined.route_offsets |= part.route_offsets
+        joined.evicted |= part.evicted
     return joined

@@ -5,7 +5,7 @@ acknowledgements.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -122,7 +122,7 @@ class LocalPartitions:
         partitions = AcknowledgingPartitions(options.name, self.partitioner.partitions, sorted(offsets))
         for route, acknowledger in self._saved.items():
             if route in self.partitioner.filtered:
-                acknowledger.saved(_union(offsets.values()))
+                acknowledger.saved(*offsets.values())
             else:
                 acknowledger.saved(*offsets.values(), partitions=partitions)
 
@@ -146,13 +146,4 @@ class LocalPartitions:
                 slowest = max(self._open.values(), key=lambda reader: reader.queued_bytes)
                 for route, acknowledger in self._unsaved.items():
                     readers = self._open.values() if route in self.partitioner.filtered else [slowest]
-                    acknowledger.saved(_union(reader.offset for reader in readers))
-
-
-def _union(offsets: Iterable[ReaderOffset]) -> ReaderOffset:
-    """Return the event numbers of partitions that read different routes, for an `Acknowledger`."""
-    union = ReaderOffset()
-    for offset in offsets:
-        union.sources |= offset.sources
-        union.first_keys |= offset.first_keys
-    return union
+                    acknowledger.saved(*(reader.offset for reader in readers))

@@ -56,17 +56,16 @@ class CheckpointPace:
             self._is_postponed.set()
         return self.quiet_s
 
-    def committed(self, offset: bytes, changed_bytes: int | None) -> None:
+    def committed(self, offset: ReaderOffset | None, changed_bytes: int | None) -> None:
         """Record that a checkpoint was stored.
 
         :param changed_bytes: how much state it wrote, or None if that does not predict the next checkpoint
         """
         if changed_bytes is not None:
             self.quiet_s = max(min(changed_bytes / BYTES_PER_S, QUIET_S_MAX), self._least_s)
-        if offset and self._saved:
-            saved = ReaderOffset.decode(offset)
+        if offset is not None:
             for acknowledger in self._saved:
-                acknowledger.saved(saved)
+                acknowledger.saved(offset)
 
     async def run(self) -> None:
         """Send acknowledgements to the producers until cancelled."""

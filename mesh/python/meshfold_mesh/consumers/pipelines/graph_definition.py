@@ -9,12 +9,14 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgspec
 from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, TooLarge
 from meshfold_core.kernel.stream import EventStream
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.live_inputs import subscribe
@@ -120,7 +122,8 @@ class GraphDefinition(TaskDefinition):
     def offset(self, saved: Mapping[str, bytes]) -> ReaderOffset | None:
         """See `TaskDefinition.offset`."""
         head = TaskHeader.of(self._spec, saved, 0)
-        offset = head.offset_in(self.inputs, 0) if head.offset else None
+        if (offset := SavedOffset(saved).offset) is not None:
+            offset = head.offset_in(self.inputs, offset)
         return offset if head.rewind is None else head.rewind.passed
 
     def salvage(self, context: RunContext, saved: Mapping[str, bytes]) -> dict[str, bytes]:
@@ -129,7 +132,7 @@ class GraphDefinition(TaskDefinition):
         head = TaskHeader.of(self._spec, {}, now_ns)
         try:
             passed = self.offset(saved)
-        except MeshfoldError:
+        except (MeshfoldError, msgspec.MsgspecError):
             return {}
         if passed is None or saved.keys() <= {*head.parts, ASSIGNMENT}:
             return {}
@@ -150,6 +153,7 @@ class GraphDefinition(TaskDefinition):
             head.probe = None
             if self.name.task in ("0", "main"):
                 head.counters["states_dropped"] = head.counters.get("states_dropped", 0) + 1
+            return head.parts | SavedOffset.parts_of(head.first_offset if head.has_offset else None)
         return head.parts
 
     async def end_outputs(
@@ -172,17 +176,14 @@ class GraphDefinition(TaskDefinition):
         # The task's own progress was about other keys, so it is replaced by that of all old tasks.
         head.marks = ResultMarks()
         head.missing = MissingInput()
-        head.offset = b""
+        head.has_offset = new.offset is not None
         head.rewind = None
         if new.offset is None:
             # There is no progress to catch up with, so the task begins like a new consumer.
             return
         # Replay from where the old state began, so that the new state covers the same events. A task without
         # an offset has read nothing, and does not know that place.
-        head.start = next((other.start for other in old if other.offset), b"")
-        # An empty offset would mean a new task, which applies `since` again. The encoded empty `ReaderOffset`
-        # means the first stored event.
-        head.offset = head.start or ReaderOffset().encode()
+        head.start = next((other.start for other in old if other.has_offset), b"")
         # The old tasks have published the results up to this offset, so the rewind publishes none.
         head.rewind = Rewind(new.offset, now_ns)
         # An unfinished backfill continues after the rewind. It still withholds the results before `since`.
@@ -190,7 +191,7 @@ class GraphDefinition(TaskDefinition):
         for other in old:
             # An interrupted rewind may still owe results, and any of its keys may now belong to this task.
             head.rewind.include(other.rewind)
-            if other.offset and any(route.address not in other.inputs for route in self.inputs):
+            if other.has_offset and any(route.address not in other.inputs for route in self.inputs):
                 # The old task never read one of the inputs, so the rewind does not replay it.
                 head.missing.add(InputGap(ALL_INPUTS, now_ns))
             for address, time_ns in other.marks.newest.items():
@@ -203,7 +204,7 @@ class GraphDefinition(TaskDefinition):
     def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:
         spec = self._spec
         head = graph.head
-        seeker = None if head.offset or spec.start is None else Seeker.of(spec.start)
+        seeker = None if head.has_offset or spec.start is None else Seeker.of(spec.start)
         offset = graph.start_offset()
         if context.partitions is None:
             log_reader = context.log.follow(

@@ -29,7 +29,6 @@ from meshfold_mesh.consumers.pipelines.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.window_size_limit import WindowSizeLimit
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
@@ -286,8 +285,7 @@ class GraphRunner(TaskRunner):
 
     def saved_offset(self) -> ReaderOffset:
         """See `TaskRunner.saved_offset`."""
-        saved = TaskHeader.of(self.spec, self.checkpoints.state.parts, 0).offset
-        return ReaderOffset.decode(saved) if saved else ReaderOffset()
+        return self.state.offset.offset or ReaderOffset()
 
     def progress(self, offset: ReaderOffset) -> TaskProgress:
         """See `TaskRunner.progress`."""
@@ -518,7 +516,7 @@ class GraphRunner(TaskRunner):
     async def _wait_for_interval(self, began_s: float) -> None:
         now = asyncio.get_running_loop().time
         end_s = began_s + (0.0 if self.checkpoints.is_local else self.spec.commit_s)
-        added_s = self._interval.added_s(self.spec.name.task, began_s, len(self.state.head.offset))
+        added_s = self._interval.added_s(self.spec.name.task, began_s, self.state.offset.captured_bytes)
         await asyncio.sleep(end_s - now())
         if added_s and self.spec.commit_s:
             await wait_for_event(self._is_urgent, end_s + added_s - now())
@@ -526,9 +524,7 @@ class GraphRunner(TaskRunner):
     async def _checkpoint(self) -> None:
         """Take one checkpoint. Reading continues while it is stored."""
         # 1. Capture the offset, state, dead letters and outputs. Nothing is awaited, so they are consistent.
-        moved_to = self._rewinder.next_offset
-        offset = self.inputs.encoded_offset() if moved_to is None else moved_to
-        parts, outputs = self._capture(offset)
+        parts, outputs = self._capture(self._rewinder.offset_to_save())
         counters = dict(self.state.counters)
         waiting = len(self._waiting)
         read_bytes = self.inputs.done_bytes - self._committed_bytes
@@ -543,6 +539,7 @@ class GraphRunner(TaskRunner):
         # 2. Store them in one write.
         with self._size_limit.committing(events):
             await self.checkpoints.commit(parts, outputs, self.state.producer_id, events)
+        self.state.offset.committed()
 
         # 3. Notify the waiting callers.
         self.counters = counters
@@ -559,10 +556,11 @@ class GraphRunner(TaskRunner):
             self._commit_in(QUIET_S_MIN)
 
         # 5. Release the inputs.
+        offset = self.state.offset.offset
         self.inputs.committed(offset)
         self._pace.committed(offset, changed_bytes)
 
-    def _capture(self, offset: bytes) -> tuple[SavedParts, list[OutputBatch]]:
+    def _capture(self, offset: ReaderOffset | None) -> tuple[SavedParts, list[OutputBatch]]:
         checkpoints = self.checkpoints
         parts, outputs = self.state.capture(offset, whole=checkpoints.wants_snapshot())
         if checkpoints.wants_snapshot(parts):

@@ -121,10 +121,10 @@ class PartitionInputs(TaskInputs):
         """See `TaskInputs.parts`."""
         return self._partition.parts(saved)
 
-    def committed(self, offset: bytes) -> None:
+    def committed(self, offset: ReaderOffset | None) -> None:
         """See `TaskInputs.committed`."""
-        if offset:
-            self._partition.committed(ReaderOffset.decode(offset))
+        if offset is not None:
+            self._partition.committed(offset)
 
     def discard_earlier_assignments(self) -> None:
         """See `TaskInputs.discard_earlier_assignments`."""

@@ -50,8 +50,9 @@ class Rewinder:
         self._state = state
         self._inputs = inputs
         self._steps = steps
-        #: The encoded offset at which the next run starts, once this run has to end.
-        self.next_offset: bytes | None = None
+        #: Whether this run has to end, and the offset at which the next one then starts.
+        self._is_restarting = False
+        self._next_offset: ReaderOffset | None = None
         #: When the replay ran out of events, by the clock of the event loop.
         self._drained_at: float | None = None
 
@@ -64,8 +65,13 @@ class Rewinder:
         rewind = self._state.rewind
         return self._inputs.offset().copy() if rewind is None else rewind.passed
 
-    def _restart(self, offset: bytes) -> None:
-        self.next_offset = offset
+    def offset_to_save(self) -> ReaderOffset | None:
+        """Return the offset for the next checkpoint, or None for that of a new task."""
+        return self._next_offset if self._is_restarting else self._inputs.found_offset()
+
+    def _restart(self, offset: ReaderOffset | None) -> None:
+        self._is_restarting = True
+        self._next_offset = None if offset is None else offset.copy()
         self._state.head.probe = None
         self._steps.stop()
 
@@ -73,7 +79,7 @@ class Rewinder:
         """Rebuild the state that `reset_state` has discarded. Call it before the first step."""
         state = self._state
         current = state.rewind
-        if (lost := state.task.lost_state()) is not None and state.head.offset:
+        if (lost := state.task.lost_state()) is not None and state.head.has_offset:
             rewind = Rewind(self._passed, self._now_ns, kept=lost.kept if current is None else current.kept)
             if current is not None or self._can_rebuild(rewind):
                 rewind.continued = self._continued([*lost.retimed, *(current.continued if current else ())])
@@ -126,7 +132,7 @@ class Rewinder:
         # A new input is read after the rewind, which is too late for a state that also has another one.
         self._add_unreplayable(rewind, lambda inputs: len(inputs) > 1 and bool(inputs & state.new_inputs))
         state.head.rewind = rewind
-        self._restart(state.head.start or ReaderOffset().encode())
+        self._restart(state.head.first_offset)
 
     def seek(self, command: ConsumerCommand) -> None:
         """Apply a command. It raises the errors of `Task.clear`."""
@@ -149,14 +155,14 @@ class Rewinder:
         target = moved(self._passed, command)
         assert target is not None
         if (rewind := self._state.rewind) is None:
-            self._restart(target.encode())
+            self._restart(target)
         elif command.time_ns is None:
             self._state.rebuild.add_unreplayed(rewind)
             self._end(rewind, target)
         else:
             if not self._state.spec.remote_ports:
                 rewind.since_ns = max(rewind.since_ns or 0, command.time_ns)
-            self._restart(self._inputs.encoded_offset())
+            self._restart(self._inputs.found_offset())
 
     def _recomputable(self, command: ConsumerCommand, since_ns: int) -> int | None:
         """Return the time from which results are recomputed, or None for all.
@@ -231,7 +237,7 @@ class Rewinder:
         self._inputs.discard_earlier_assignments()
         del state.counters["missed"], state.counters["recovered"]
         state.commands.gaps.accepted_missed = 0
-        self._restart(b"")
+        self._restart(None)
 
     def end_if_replayed(self) -> None:
         """End the rewind or the backfill of this run if nothing is left to replay."""
@@ -249,7 +255,7 @@ class Rewinder:
         has_caught_up = self._inputs.caught_up and self._context.log.reachable
         if has_caught_up and since_ns <= self._now_ns and state.has_results_since(since_ns):
             state.head.backfill = None
-            self._restart(self._inputs.encoded_offset())
+            self._restart(self._inputs.found_offset())
 
     def _check_rewind(self, rewind: Rewind) -> None:
         self._report_if_slow(rewind)
@@ -297,4 +303,4 @@ class Rewinder:
         state.head.rewind = None
         if not rewind.is_silent:
             state.head.epoch_seed = state.head.state_id
-        self._restart(offset.encode())
+        self._restart(offset)

@@ -22,6 +22,7 @@ from meshfold_core.ports.clock import Clock
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
@@ -89,6 +90,7 @@ class TaskGraph:
         saved = checkpoints.state.joined() if has_run(checkpoints.state.parts) else {}
         self.spec = spec
         self.head = head
+        self.offset = SavedOffset(saved)
         self._checkpoints = checkpoints
         self._inputs = RouteFinder(spec.inputs)
         self._clock = TaskClock(clock, head.steady_ns)
@@ -100,14 +102,16 @@ class TaskGraph:
         #: The rewind that this run replays. `head.rewind` is that of the next run.
         self.rewind = rewind = head.rewind
         #: The inputs that the previous version did not have.
-        self.new_inputs = {route for route in spec.inputs if head.offset and route.address not in head.inputs}
+        self.new_inputs = {
+            route for route in spec.inputs if head.has_offset and route.address not in head.inputs
+        }
         self.commands = AppliedCommands.of(saved)
-        if not head.offset:
+        if not head.has_offset:
             self._apply_since(clock.now()[0])
         #: The backfill of this run.
         self.backfill = head.backfill if rewind is None or rewind.is_reset else None
         self.repeats = repeats
-        head.is_replaying |= bool(self.new_inputs) or not head.offset
+        head.is_replaying |= bool(self.new_inputs) or not head.has_offset
         self._filter = self._result_filter()
         graph = Graph(
             name=spec.name.consumer,
@@ -226,7 +230,8 @@ class TaskGraph:
         """Return the offset from which this run reads. A forward seek does not apply to a new input."""
         head = self.head
         earlier_inputs = head.inputs
-        offset = head.offset_in(self.spec.inputs, 0 if self.spec.start is None else self.spec.start.since_ns)
+        since_ns = 0 if self.spec.start is None else self.spec.start.since_ns
+        offset = head.offset_in(self.spec.inputs, self.offset.offset or ReaderOffset(since_ns=since_ns))
         if self.new_inputs and (resumed := offset if self.rewind is None else self.rewind.passed).since_ns:
             skipped = ReaderOffset(since_ns=resumed.since_ns)
             self.commands.skip_rules.append(SkipRule(skipped, END_OF_TIME_NS, inputs=earlier_inputs))
@@ -350,7 +355,7 @@ class TaskGraph:
         limit_bytes = self._checkpoints.limit_bytes
         self.room_bytes = ROOM_BYTES if limit_bytes is None else max(0, limit_bytes - state_bytes) // 4
 
-    def capture(self, offset: bytes, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
+    def capture(self, offset: ReaderOffset | None, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
         """Return the state, and take the outputs that belong to it.
 
         :param whole: return no increments
@@ -369,7 +374,7 @@ class TaskGraph:
             outputs = [*self.repeats.take_reports(), *outputs]
         outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])
         head.steady_ns = self._clock.now()[1]
-        head.offset = offset
+        head.has_offset = offset is not None
         self.record_gaps()
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
@@ -388,6 +393,7 @@ class TaskGraph:
             **self.dead.save(whole=whole),
             **self.commands.parts,
             **head.parts,
+            **self.offset.capture(offset, whole=whole),
         }, outputs
 
     def _is_numbered(self, route: Route[Any]) -> bool:

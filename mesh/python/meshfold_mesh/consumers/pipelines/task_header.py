@@ -29,6 +29,9 @@ from meshfold_native import (
 __all__ = ("TaskHeader",)
 
 _HEAD: Final = "head"
+#: The fields that grow with a fleet and rarely change are a separate part, so that a checkpoint omits them.
+_REPLAY: Final = "replay"
+_REPLAY_RECORD: Final = Codec("pipeline.replay", tuple[bytes, Rewind | None, list[str], dict[str, int]])
 
 
 class TaskHeader(msgspec.Struct, array_like=True):
@@ -37,8 +40,8 @@ class TaskHeader(msgspec.Struct, array_like=True):
     shape: str
     incarnation: bytes
     steady_ns: int
-    #: The offset in the inputs. It is empty before the first event.
-    offset: bytes = b""
+    #: Whether the checkpoint has a `SavedOffset`. It has none until the first event is found.
+    has_offset: bool = False
     #: the last event number of each route, in the order in which the graph got to know them
     numbers: dict[str, int] = {}
     counters: dict[str, int] = {}
@@ -89,6 +92,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
             )
         try:
             head = _HEAD_RECORD.decode(saved[_HEAD])
+            replay = _REPLAY_RECORD.decode(saved.get(_REPLAY, b""))
         except msgspec.MsgspecError as error:
             path = spec.name.changelog.text
             raise StoreDamaged(f"the state in {path} is not valid: {error}", path=path, offset=0) from None
@@ -98,12 +102,18 @@ class TaskHeader(msgspec.Struct, array_like=True):
                 fix="declare it as before, or under a new name",
                 item=spec.name.consumer,
             )
+        head.start, head.rewind, head.held, head.first_inputs_ns = replay
         return head
 
     @property
     def state_id(self) -> bytes:
         """The state id of the next run."""
         return self.next_state_id or self.incarnation[:STATE_ID_BYTES]
+
+    @property
+    def first_offset(self) -> ReaderOffset:
+        """The offset at which the state began."""
+        return ReaderOffset.decode(self.start) if self.start else ReaderOffset()
 
     def recompute(self, since_ns: int) -> None:
         """Have the results of the next run supersede the earlier ones from an event time on."""
@@ -137,17 +147,17 @@ class TaskHeader(msgspec.Struct, array_like=True):
     @property
     def parts(self) -> dict[str, bytes]:
         """Its contribution to a checkpoint."""
-        return {_HEAD: _HEAD_RECORD.encode(self)}
+        replay = self.start, self.rewind, self.held, self.first_inputs_ns
+        rest = msgspec.structs.replace(self, start=b"", rewind=None, held=[], first_inputs_ns={})
+        return {_HEAD: _HEAD_RECORD.encode(rest), _REPLAY: _REPLAY_RECORD.encode(replay)}
 
-    def offset_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> ReaderOffset:
+    def offset_in(self, inputs: Sequence[Route[Any]], saved: ReaderOffset) -> ReaderOffset:
         """Return the offset from which to continue.
 
         With a new input, reading restarts at the first stored event, and skips the events that were already
         read.
-
-        :param since_ns: where a new task starts, as in `ReaderOffset`
         """
-        offset = ReaderOffset.decode(self.offset) if self.offset else ReaderOffset(since_ns=since_ns)
+        offset = saved.copy()
         addresses = [route.address for route in inputs]
         if not set(addresses) <= set(self.inputs):
             offset.stream_offset = StreamOffset()

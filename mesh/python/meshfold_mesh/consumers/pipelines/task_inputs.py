@@ -147,7 +147,7 @@ class TaskInputs(ABC):
         self._log = context.log
         self._refusals = context.diagnostics.refusals
         #: Whether the offset at which a new task starts has yet to be recorded.
-        self._is_new = not graph.head.offset
+        self._is_new = not graph.head.has_offset
         #: Whether the replay of a reset has reached an event that the task had not passed.
         self._is_at_new_event = False
         self._tables = StoredTables(
@@ -313,9 +313,9 @@ class TaskInputs(ABC):
         rewind = self._graph.rewind
         return rewind is None or rewind.passed.has_passed(batch)
 
-    def encoded_offset(self) -> bytes:
-        """Return the offset for a checkpoint. It is empty until the first event is found."""
-        return b"" if self.is_seeking else self.offset().encode()
+    def found_offset(self) -> ReaderOffset | None:
+        """Return the offset for a checkpoint, or None until the first event is found."""
+        return None if self.is_seeking else self.offset()
 
     async def next(self) -> WorkItem | None:
         """Return the next work item, or None if there is none yet.
@@ -686,8 +686,8 @@ class TaskInputs(ABC):
         """Return its parts of the checkpoint that follows one with these parts."""
         return {}
 
-    def committed(self, offset: bytes) -> None:
-        """Record that a checkpoint with an `encoded_offset` is stored."""
+    def committed(self, offset: ReaderOffset | None) -> None:
+        """Record that a checkpoint with a `found_offset` is stored."""
         return
 
     def discard_earlier_assignments(self) -> None:

@@ -13,6 +13,7 @@ from meshfold_core.errors import TooLarge
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.log import ReaderOffset
 
 __all__ = ("WindowSizeLimit",)
 
@@ -34,7 +35,9 @@ class WindowSizeLimit:
         self._limit_bytes = checkpoints.limit_bytes if state.spec.reads_progress else None
         self._has_shed = False
 
-    def enforce(self, offset: bytes, parts: SavedParts, outputs: list[OutputBatch]) -> SavedParts:
+    def enforce(
+        self, offset: ReaderOffset | None, parts: SavedParts, outputs: list[OutputBatch]
+    ) -> SavedParts:
         """Return the parts to commit in the place of these. Further outputs are appended to `outputs`."""
         self._has_shed = False
         if (limit_bytes := self._limit_bytes) is None:
@@ -68,7 +71,7 @@ class WindowSizeLimit:
                 error.fields["because"] = "step"
             raise
 
-    def _capture(self, offset: bytes, outputs: list[OutputBatch]) -> SavedParts:
+    def _capture(self, offset: ReaderOffset | None, outputs: list[OutputBatch]) -> SavedParts:
         parts, more = self._state.capture(offset, whole=True)
         outputs += more
         return parts

@@ -38,7 +38,7 @@ __all__ = ("Proofs", "attested_by", "record_writer")
 
 #: Seconds between two queries for an attestation that is not there yet.
 PENDING_S: Final = 0.25
-WRITERS_MAX: Final = 4096
+WRITERS_MAX: Final = 16_384
 ATTESTATIONS_MAX: Final = 256
 
 

@@ -25,7 +25,7 @@ from meshfold_security.voucher import Voucher
 __all__ = ("Vouchers",)
 
 #: Maximum number of cached responses.
-VOUCHERS_MAX: Final = 4096
+VOUCHERS_MAX: Final = 16_384
 #: A voucher is checked again for entries that were stored this many nanoseconds after the last response.
 ANSWER_NS: Final = 10 * 10**9
 #: The timeout of that check, in seconds. If the voters are unavailable, their last response remains valid.

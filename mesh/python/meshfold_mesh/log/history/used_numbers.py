@@ -16,7 +16,7 @@ from meshfold_core.model.ids import event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.history.lookup import EventLookup, StoredEvent
 from meshfold_mesh.log.history.scanner import Scanner
-from meshfold_mesh.log.offset import SOURCES_MAX, ReaderOffset
+from meshfold_mesh.log.offset import ONE_ROUTE_SOURCES_MAX, ReaderOffset
 
 __all__ = ("UsedNumbers",)
 
@@ -99,7 +99,7 @@ class UsedNumbers:
 
     def _record(self, run: bytes, seq: int) -> None:
         self.highest[run] = max(seq, self.highest.pop(run, 0))
-        if len(self.highest) > SOURCES_MAX:
+        if len(self.highest) > ONE_ROUTE_SOURCES_MAX:
             del self.highest[next(iter(self.highest))]
 
     async def events(self, run: bytes, numbers: range, highest: int) -> dict[int, Event[Any] | None]:

@@ -433,7 +433,7 @@ class BrokerBatches:
 
     def _may_begin_run(self, batch: Batch) -> bool:
         seen = self.deduplicator.offset.sources.get(batch.source)
-        is_newest = seen is not None and seen.last == batch.last_seq
+        is_newest = seen is not None and seen.last == batch.last_seq and not batch.may_repeat
         return is_newest and self._lasting and batch.schema_id not in _WITHOUT_EVENTS
 
     async def _take_original(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:

@@ -57,6 +57,7 @@ class Deduplicator:
     ) -> None:
         #: after the last batch that was returned
         self.offset = offset
+        offset.track_changes()
         self._reject = reject
         self._lasting = lasting
         #: the number of the last entry that was read
@@ -254,6 +255,7 @@ class Deduplicator:
             previous_seq=previous_seq,
             late=last < highest,
             was_missing=last < highest and not is_repeated,
+            may_repeat=self.offset.may_repeat(batch),
         )
         batch = self.gaps.check(batch, envelope.position, writer, opened.sender.name, is_repeated=is_repeated)
         if self.offset.since_ns and not highest:

@@ -90,7 +90,7 @@ class GapDetector:
         self.has_overtaken = False
         #: those of this node, if its outboxes are read
         self.predecessors: Predecessors | None = None
-        #: the producers whose predecessors were looked up, which takes a pass over all
+        #: the producers whose predecessors were looked up, which takes a pass over those of the route
         self._successors: set[bytes] = set()
 
     def is_ahead(self, name: bytes, position: ProducerPosition | None, first_seq: int) -> bool:
@@ -141,6 +141,7 @@ class GapDetector:
             if before.skipped:
                 del offset.producers[name]
             return batch
+        is_doubtful = batch.may_repeat
         if is_late:
             after = replace(before, gaps=gaps, missing=missing, member=member)
         else:
@@ -150,8 +151,7 @@ class GapDetector:
             if batch.count:
                 events += batch.last_seq - (previous[1] if previous[0] == batch.incarnation else 0)
                 may_repeat = may_repeat and position is not None and position.is_unchecked
-                if may_repeat and self.reads_progress:
-                    batch = replace(batch, gaps=(*batch.gaps, *_repeats(batch)))
+                is_doubtful |= may_repeat
             events = min(max(0, events), EVENTS_MAX)
             after = ProducerState(
                 writer,
@@ -167,6 +167,8 @@ class GapDetector:
                 home_ns=batch.home_ns,
                 member=member,
             )
+        if is_doubtful and self.reads_progress:
+            batch = replace(batch, gaps=(*batch.gaps, *_repeats(batch)))
         offset.set_producer(name, after)
         return replace(batch, states=(before, after))
 
@@ -258,14 +260,14 @@ class GapDetector:
         is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < before.stored_ns))
         awaited_ns = batch.first_stored_ns + REFILL_NS if is_awaited else 0
         name = batch.route.addr.tag + batch.producer
-        runs = (seen for source, seen in offset.sources.items() if source[:16] == name and seen.ranges)
+        runs = (seen for seen in offset.runs_of(name).values() if seen.ranges)
         since_hlc = max((seen.last_hlc for seen in runs), default=0) if before.hlc else 0
         cause = "lost" if is_lost else "before_start"
         return UnfilledGap(batch.hlc, cause, until_ns, (lacking,), awaited_ns, since_hlc)
 
     def _has_other_run(self, batch: Batch) -> bool:
         source = batch.source
-        return any(other != source and other[:16] == source[:16] for other in self._offset.sources)
+        return any(other != source for other in self._offset.runs_of(source[:16]))
 
     def _had_disk(self, batch: Batch, before: ProducerState) -> bool:
         """Return whether a node that knows of no earlier events has lost an outbox, and what waited in it."""
@@ -296,7 +298,7 @@ class GapDetector:
             self._successors.clear()
         self._successors.add(name)
         reports = list(report.reports)
-        for other, state in list(self._offset.producers.items()):
+        for other, state in self._offset.producers_of(name[:8]).items():
             if state.name == signer and state.writer not in (b"", report.sender):
                 producer = state.writer if producer_id is None else producer_id.producer(state.writer)
                 if other == name[:8] + producer:
@@ -322,14 +324,14 @@ class GapDetector:
         own = self.predecessors
         continued = own.tags if own and batch.stored_ns < own.replaced_ms * 10**6 + CONTINUE_NS else ()
         reports: list[tuple[bytes, bytes]] = []
-        for name, state in list(self._offset.producers.items()):
-            if name[:8] == tag and (time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer)):
+        for name, state in self._offset.producers_of(tag).items():
+            if time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer):
                 if name[8:] in continued:
                     # Its open windows would close before this node has read the rest of them again.
                     self._offset.set_producer(name, replace(state, retired_ns=time_ns))
                 else:
                     reports.append((name[8:], _retired(state, time_ns)))
-            elif name[:8] == tag and is_abandoned(name[8:], state.member[:8], state.member[8:]):
+            elif is_abandoned(name[8:], state.member[:8], state.member[8:]):
                 # Another node could have continued it until now.
                 reports.append((name[8:], _retired(state, batch.stored_ns)))
         if time_ns := self._route_retired_ns(tag, {producer for producer, _ in reports}, times_ns):
@@ -344,7 +346,7 @@ class GapDetector:
         if len(retired) <= ROUTE_WRITERS:
             return 0
         time_ns = max(times_ns.values())
-        states = {name[8:]: state for name, state in self._offset.producers.items() if name[:8] == tag}
+        states = {name[8:]: state for name, state in self._offset.producers_of(tag).items()}
         names = {states[producer].name for producer in retired}
         for producer, state in states.items():
             is_predecessor = state.name in names and 0 < state.stored_ns <= time_ns and not state.retired_ns
@@ -398,7 +400,7 @@ def _signed_ns(batch: Batch) -> int:
 
 
 def _repeats(batch: Batch) -> Iterator[Gap]:
-    """Yield the gaps of a node that does not know of its restore: its losses and its repeats."""
+    """Yield the gaps of a batch that may repeat events or follow lost ones, as after a restore."""
     signed_ns = _signed_ns(batch)
     yield Gap("repeat", None, signed_ns)
     with contextlib.suppress(DecodeError):

@@ -40,7 +40,7 @@ def report_of_statement(offset: ReaderOffset, batch: Batch) -> Batch | None:
     after = ProducerState(compared_ns=tuple(last.until_ns for last in writers))
     if after == before:
         return None
-    states = {name[8:]: state for name, state in offset.producers.items() if name[:8] == tag}
+    states = {name[8:]: state for name, state in offset.producers_of(tag).items()}
     reports = tuple(
         report
         for last in writers

@@ -179,8 +179,8 @@ class LostEntries:
         tag = route.addr.tag
         return [
             name[8:]
-            for name, state in self._offset.producers.items()
-            if name[:8] == tag and state.hlc and state.writer in (writer, b"")
+            for name, state in self._offset.producers_of(tag).items()
+            if state.hlc and state.writer in (writer, b"")
         ]
 
     def _report(

@@ -133,9 +133,9 @@ class MissingEvents:
                 offset.ahead.pop(address, None)
                 offset.unclaimed.pop(address, None)
                 tag = parse_address(address).tag
-                offset.producers = {
-                    name: state for name, state in offset.producers.items() if name[:8] != tag
-                }
+                offset.evicted.pop(tag, None)
+                for name in offset.producers_of(tag):
+                    del offset.producers[name]
 
     def learn(self, route: Route[Any], state: RouteState) -> None:
         """Record the voters' current state of a route."""

@@ -19,6 +19,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.log.offset import PRODUCERS_MAX
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
 from meshfold_native import STORE_PRODUCER, Report, batch_times, push_progress
@@ -30,8 +31,6 @@ SECTION_EVENTS: Final = 1024
 BATCH_EVENTS: Final = 64
 #: With more times than this, the size of the sections doubles.
 TIMES_MAX: Final = 131_072
-#: The producers of one route that are told apart.
-PRODUCERS_MAX: Final = 4096
 #: A graph takes no time beyond that of storage, so the bounds are repeated after this much of the latter.
 REPEAT_NS: Final = 3600 * 10**9
 #: The start of 2001. Earlier times are taken for those of a clock that was never set, and hold nothing back.
