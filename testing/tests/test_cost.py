@@ -113,6 +113,19 @@ async def test_an_idle_mesh_sends_little_and_writes_almost_nothing(mesh: Simulat
 
 
 @pytest.mark.slow
+async def test_an_idle_writer_sends_little_while_others_write(mesh: SimulatedMesh) -> None:
+    idle, busy = await mesh.start("idle", "busy")
+    await idle.publish(mf.route("idle/door/open", bool, retention="7d"), True)
+    await mesh.advance(300)
+    before = mesh.network_bytes("idle")
+    # Ten minutes include each routine query.
+    for count in range(30):
+        await busy.publish(mf.route("busy/line/count", int, retention="7d"), count)
+        await mesh.advance(20)
+    assert (mesh.network_bytes("idle") - before) * DAY_S / 600 < 14e6
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hertz", "count", "limit"), [(1, 60, Cost(5900, 30_000)), (100, 1000, Cost(1100, 10_000))]
 )

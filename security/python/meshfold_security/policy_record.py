@@ -36,12 +36,14 @@ from meshfold_security.identity import Identity
 from meshfold_security.keys import NodeKeys, verify
 from meshfold_security.secrecy_rules import SecrecyRule
 
-__all__ = ("PolicyRecord", "RaisedBudget", "voters_hash")
+__all__ = ("CONFIRMATION", "PolicyRecord", "RaisedBudget", "voters_hash")
 
 DOMAIN: Final = b"MF1 policy"
 RECORD_BYTES_MAX: Final = 900 * 1024
 REVOKED_MAX: Final = 16_384
 DECIDED_MAX: Final = 4096
+#: The first bytes of `PolicyRecord.confirmation`.
+CONFIRMATION: Final = b"PC"
 VOTERS_MAX: Final = 16
 #: How long routes keep working without a voter: by default, at least, and at most.
 GRACE_MS: Final = 3_600_000
@@ -150,6 +152,10 @@ class PolicyRecord:
     def head_digest(self) -> bytes:
         """Return a hash that distinguishes this record from others with the same rank."""
         return hashlib.sha256(self.head()).digest()
+
+    def confirmation(self) -> bytes:
+        """Return what a voter publishes instead of this record while it is unchanged."""
+        return CONFIRMATION + self.head_digest()[:16]
 
     def check_signature(self, voter: Identity, signature: bytes) -> None:
         """Check the signature of a voter for this record.

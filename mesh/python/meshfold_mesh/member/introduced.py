@@ -42,6 +42,7 @@ class IdentityEnvelope:
         return self.sealed[SENDER_TAG]
 
 
-def introduce(identity: Identity, sealed: bytes) -> bytes:
-    """Prefix encrypted bytes with the sender's identity record."""
-    return struct.pack(">H", len(identity.raw)) + identity.raw + sealed
+def introduce(identity: Identity | None, sealed: bytes) -> bytes:
+    """Prefix encrypted bytes with the sender's identity record, or with none if the recipient has it."""
+    raw = b"" if identity is None else identity.raw
+    return struct.pack(">H", len(raw)) + raw + sealed

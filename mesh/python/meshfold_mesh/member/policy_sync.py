@@ -31,7 +31,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.member.voter_list_sync import VoterListSync
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_security import PolicyRecord
-from meshfold_security.policy_record import GRACE_MS_MIN
+from meshfold_security.policy_record import CONFIRMATION, GRACE_MS_MIN
 
 __all__ = ("OTHER_LIFE", "PolicySync")
 
@@ -44,9 +44,11 @@ REQUEST_KEYS_S: Final = 0.25
 #: The wall clock counts as changed if it jumps by more than this relative to the monotonic clock. The current
 #: key epochs depend on it.
 CLOCK_SET_MS: Final = 1_000
-#: The voters publish the policy every 5 s. If none arrives for this long, the node requests it, and repeats
+#: The voters confirm the policy every 5 s. If they do not for this long, the node requests it, and repeats
 #: that at the same interval.
 POLICY_LATE_MS: Final = 12_000
+#: A voter with live routes sends two heartbeats a second. Only one in this interval confirms the policy.
+HEARTBEAT_PAUSE_MS: Final = 3_000
 LOW_RATE_LATE_MS: Final = int(1000 * LOW_RATE_TIMEOUT_S)
 #: The seconds for which a replaced wrapping key still decrypts messages. This is longer than any response may
 #: take.
@@ -91,6 +93,7 @@ class PolicySync:
         sealing.keyring.on_missing = trust.wildcard_routes.want
         self._listeners: list[Callable[[PolicyRecord], None]] = []
         self._requested_ms = 0
+        self._next_heartbeat_ms = 0
         self._wall_offset_ms = me.clock.now_ms() - me.clock.mono_ms()
         #: shredded epochs that are not erased on disk yet
         self._erasing = frozenset[str]()
@@ -244,7 +247,10 @@ class PolicySync:
                 or opened.sender.tag not in self._trust.voters_by_tag
             ):
                 raise FrameRejected("member", "a policy from a node that is not a voter")
-            self.take(opened.body)
+            if opened.body.startswith(CONFIRMATION):
+                self._confirm(opened.body)
+            else:
+                self.take(opened.body)
         except FrameRejected as error:
             refusals.reject(error.reason, message.subject)
             self.voter_list.ask()
@@ -252,6 +258,23 @@ class PolicySync:
                 self.refresh_needed.set()
         except KeyMissing:
             refusals.reject("epoch", message.subject)
+            self.request_keys()
+
+    def take_heartbeat(self, sender: bytes, confirmation: bytes) -> None:
+        """Take the confirmation in a verified heartbeat. It raises the errors of `take`."""
+        now_ms = self._me.clock.mono_ms()
+        if sender not in self._trust.voters_by_tag:
+            self.voter_list.ask()
+        elif now_ms >= self._next_heartbeat_ms:
+            self._next_heartbeat_ms = now_ms + HEARTBEAT_PAUSE_MS
+            self._confirm(confirmation)
+
+    def _confirm(self, confirmation: bytes) -> None:
+        record = self._trust.policy.record
+        if confirmation == record.confirmation():
+            self.take(record.encode())
+        else:
+            # This node has missed a change, so its grace period does not begin again.
             self.request_keys()
 
     def take(self, raw: bytes, *, fresh: bool = False, confirms: bool = True) -> None:

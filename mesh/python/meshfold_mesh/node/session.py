@@ -302,7 +302,7 @@ class Session:
             bridges=bridges,
             clock_check=clock_check,
             heartbeats=heartbeats,
-            keys_wanted=self.policy_sync.keys_wanted,
+            policy_sync=self.policy_sync,
         )
         scope = stages.live.child("discovery")
         discovery = Discovery(

@@ -81,9 +81,9 @@ REFRESH_S: Final = 600.0
 RETRY_S: Final = 30.0
 #: The same for a node without any grant.
 GRANTLESS_S: Final = 5.0
-#: At the low reporting rate, a login is kept for this many milliseconds unless its basis changes. Each new
-#: one costs a reconnect, and about 50 kB. A login is valid for at least a day.
-LOW_RATE_LOGIN_MS: Final = 6 * 3_600_000
+#: A routine refresh, and any at the low reporting rate, keeps a login for this many milliseconds unless its
+#: basis changes. Each new one costs a reconnect, and about 50 kB. A login is valid for at least a day.
+KEEP_LOGIN_MS: Final = 6 * 3_600_000
 #: If the server rejects the login, the node requests a new one immediately, and then with exponential backoff
 #: up to the maximum.
 REFUSED_S_MIN: Final = 0.5
@@ -414,14 +414,15 @@ class Credentials:
         while True:
             pause_s = self._again_s or (RETRY_S if self._incomplete else REFRESH_S)
             await wait_for_event(wake, pause_s if self._me.grants else GRANTLESS_S)
+            is_routine = pause_s == REFRESH_S and not wake.is_set()
             wake.clear()
             renew_login = self._renew_login
             self._renew_login = False
-            await self._refresh(renew_login=renew_login)
+            await self._refresh(renew_login=renew_login, is_routine=is_routine)
             if not self._renew_login:
                 self._connection.login_current.set()
 
-    async def _refresh(self, *, renew_login: bool) -> None:
+    async def _refresh(self, *, renew_login: bool, is_routine: bool = False) -> None:
         """Query the voters, and log in again if the login's permissions have changed."""
         me = self._me
         had_grants = bool(me.grants)
@@ -430,7 +431,8 @@ class Credentials:
         self._again_s = 0.0
         try:
             answer = await self._ask_again(
-                min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX), renew_login=renew_login
+                min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX),
+                may_keep_login=(is_routine or me.reporting.is_low) and not renew_login,
             )
             changed = await self._install(answer)
             if changed or renew_login:
@@ -466,11 +468,11 @@ class Credentials:
                 with contextlib.suppress(MeshfoldError):
                     await self._log_in()
 
-    async def _ask_again(self, ask_s: float, *, renew_login: bool) -> MemberKeys:
+    async def _ask_again(self, ask_s: float, *, may_keep_login: bool) -> MemberKeys:
         """The response has no login if the node can keep the one that it has."""
         basis, saved_ms = self._last_login
-        is_recent = 0 <= self._me.clock.now_ms() - saved_ms < LOW_RATE_LOGIN_MS
-        if is_recent and self._me.reporting.is_low and not (renew_login or self._connection.transport.narrow):
+        is_recent = 0 <= self._me.clock.now_ms() - saved_ms < KEEP_LOGIN_MS
+        if is_recent and may_keep_login and not self._connection.transport.narrow:
             answer = await self._ask_keys(ask_s, login=False)
             if _login_basis(answer) == basis:
                 return answer

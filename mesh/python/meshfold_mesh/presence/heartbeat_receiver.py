@@ -25,7 +25,7 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.member.pattern_uses import uses_among
-from meshfold_mesh.member.policy_sync import OTHER_LIFE
+from meshfold_mesh.member.policy_sync import OTHER_LIFE, PolicySync
 from meshfold_mesh.member.route_claims import RouteUse, parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -76,9 +76,9 @@ class HeartbeatReceiver:
         bridges: Bridges,
         clock_check: ClockCheck,
         heartbeats: Heartbeats,
-        keys_wanted: asyncio.Event,
+        policy_sync: PolicySync,
     ) -> None:
-        self._keys_wanted = keys_wanted
+        self._policy_sync = policy_sync
         self._me = me
         self._trust = trust
         self._opener = opener
@@ -156,7 +156,10 @@ class HeartbeatReceiver:
             self._diagnostics.refusals.reject(error.reason, message.subject)
         except KeyMissing:
             self._diagnostics.refusals.reject("epoch", message.subject)
-            self._keys_wanted.set()
+            self._policy_sync.keys_wanted.set()
+            if IdentityEnvelope.parse(message.data).sender_tag in self._trust.voters_by_tag:
+                # It may confirm a policy that this node has missed.
+                self._policy_sync.request_keys()
 
     def _on_pulse(self, message: Message) -> None:
         followed = self._followed.get(message.subject)
@@ -178,7 +181,18 @@ class HeartbeatReceiver:
             self._advance(followed, mono_ms)
 
     def _on_signed(self, message: Message) -> None:
-        sender, header, heartbeat = self._open(message)
+        introduced = IdentityEnvelope.parse(message.data)
+        directory = self._trust.directory
+        # Only a whole heartbeat has the identity record.
+        sender = (
+            directory.admit(introduced.identity)
+            if introduced.identity
+            else directory.lookup(introduced.sender_tag)
+        )
+        if sender is None:
+            self._ask_for_whole(message.subject)
+            return
+        header, heartbeat = self._open(message, sender, introduced.sealed)
         followed = self._followed.get(message.subject)
         signed_ms = header.hlc >> 16
         if followed is not None and followed.incarnation != header.incarnation:
@@ -222,6 +236,9 @@ class HeartbeatReceiver:
         if incarnation == me.graph.incarnation and me.is_ours(sender):
             self._echo_ns = mono_ms * 1_000_000
             return
+        for row in heartbeat.groups:
+            if row.policy:
+                self._policy_sync.take_heartbeat(sender.tag, row.policy)
         if self._is_still_entitled(followed, difference, mono_ms):
             self._opener.record_tallies(sender.tag, incarnation, _floors(difference.routes))
             if self._uses_ours(difference.reads):
@@ -259,11 +276,9 @@ class HeartbeatReceiver:
             return False
         return len(owned) == len(difference.shared) and len(used) == len(difference.reads)
 
-    def _open(self, message: Message) -> tuple[Identity, Header, Heartbeat]:
+    def _open(self, message: Message, sender: Identity, sealed: bytes) -> tuple[Header, Heartbeat]:
         me = self._me
         subjects = self._connection.subjects
-        introduced = IdentityEnvelope.parse(message.data)
-        sender = self._trust.directory.admit(introduced.identity)
         if self._trust.is_retired(sender):
             raise FrameRejected("revoked", f"{sender.name} was retired")
         theirs = subjects.node("h", sender.tag)
@@ -272,19 +287,20 @@ class HeartbeatReceiver:
         if message.subject not in (theirs, to_us, *to_all):
             raise FrameRejected("role", "a heartbeat on another node's subject")
         try:
-            opened = self._opener.open_members(introduced.sealed, theirs)
+            opened = self._opener.open_members(sealed, theirs)
         except FrameRejected as error:
             if error.reason in WRONG_TIME:
                 self._clock_check.suspect(sender)
             raise
         if opened.header.kind != FrameKind.HEARTBEAT or opened.sender.tag != sender.tag:
             raise FrameRejected("kind", "not this node's heartbeat")
-        self._charge(sender, len(introduced.sealed))
+        self._charge(sender, len(sealed))
+        self._clock_check.observe(sender, opened.header.hlc >> 16)
         me.clock.witness(opened.header.hlc)
         heartbeat = decode(opened.body, Heartbeat)
         if heartbeat.name != sender.name:
             raise FrameRejected("member", f"{sender.name} calls itself {heartbeat.name[:60]!r}")
-        return sender, opened.header, heartbeat
+        return opened.header, heartbeat
 
     def apply(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
         """Check and apply a heartbeat from any incarnation other than this process.

@@ -20,12 +20,13 @@ from typing import Final
 from msgspec import structs
 
 from meshfold_core.errors import FrameRejected
+from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX, pages
 from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta, Tally
 from meshfold_security import CLOCK_MS_MAX
 from meshfold_security.hash_chain import HashChain, steps_between
 
-__all__ = ("NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter", "store_versions")
+__all__ = ("NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter", "announced")
 
 #: First bytes of a pulse, and of the request for a whole heartbeat.
 #: A signed heartbeat begins with a smaller number.
@@ -52,9 +53,9 @@ def _fixed(heartbeat: Heartbeat) -> tuple[object, ...]:
     )
 
 
-def store_versions(heartbeat: Heartbeat) -> list[int]:
-    """Return what `StoreWatch` needs of a heartbeat."""
-    return [row.store_version for row in heartbeat.groups]
+def announced(groups: list[GroupRow]) -> list[tuple[int, bytes]]:
+    """Return what `StoreWatch` and `PolicySync` need of a heartbeat, so that a pulse never hides a change."""
+    return [(row.store_version, row.policy) for row in groups]
 
 
 class HeartbeatWriter:
@@ -84,7 +85,9 @@ class HeartbeatWriter:
         else:
             changes = _changes(last, heartbeat, chain.anchor)
             same = not (changes.routes or changes.reads or changes.gone) and last.groups == heartbeat.groups
-            stays_idle = last.idle and heartbeat.idle and store_versions(last) == store_versions(heartbeat)
+            stays_idle = (
+                last.idle and heartbeat.idle and announced(last.groups) == announced(heartbeat.groups)
+            )
             same = stays_idle or (same and last.idle == heartbeat.idle)
             same &= last.low_rate == heartbeat.low_rate
             recent = 0 <= now_ms - self._signed_ms < SIGN_MS and policy_epoch == self._policy_epoch

@@ -34,7 +34,7 @@ from meshfold_mesh.member.reporting_rate import LOW_RATE_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.contacts import Contacts, brief_of
-from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter, store_versions
+from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter, announced
 from meshfold_mesh.protocol.contacts import HEARTBEAT, FollowOwner, FollowOwnerResponse
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
@@ -90,6 +90,8 @@ class Heartbeats:
         self._beating: asyncio.Task[object] | None = None
         #: by the subjects that they are sent on
         self._streams: dict[tuple[str, ...], HeartbeatWriter] = {}
+        #: the identity record that their whole heartbeats had
+        self._introduced = b""
         self._early = Budget(EARLY, me.clock.mono_ns)
         self._resyncs = Budget(RESYNCS, me.clock.mono_ns)
         self._soon: asyncio.Handle | None = None
@@ -131,7 +133,7 @@ class Heartbeats:
             return True
         if self._me.clock.mono_ms() - self._sent_ms >= 1000 * self.interval_s:
             return True
-        return not self._is_idle() or store_versions(last) != [row.store_version for row in self._groups()]
+        return not self._is_idle() or announced(last.groups) != announced(self._groups())
 
     def _is_idle(self) -> bool:
         me = self._me
@@ -187,7 +189,8 @@ class Heartbeats:
         self._sent_ms = self._me.clock.mono_ms()
         self._last = self._compose(self._counter, closing)
         # A stream is kept only if its heartbeat was sent.
-        streams = self._streams
+        streams = self._streams if self._introduced == self._me.identity.raw else {}
+        self._introduced = self._me.identity.raw
         self._streams = {}
         for heartbeat, subjects in self._contacts.address(self._last):
             stream = streams.get(subjects) or HeartbeatWriter()
@@ -247,7 +250,7 @@ class Heartbeats:
             policy_epoch=self._trust.policy_epoch,
             subject=subject,
         )
-        return introduce(self._me.identity, frame)
+        return introduce(None if heartbeat.base else self._me.identity, frame)
 
     async def answer(self, sender: Identity, request: FollowOwner) -> FollowOwnerResponse:
         """Handle `heartbeat`: return the part of the last heartbeat that concerns the sender.

@@ -115,6 +115,10 @@ class GroupRow(Record, frozen=True, omit_defaults=True):
     voters: tuple[str, ...] = ()
     #: for the control log: increases when the store has a new generation, attestations or quotas
     store_version: Count = 0
+    #: for the control log: changes with a generation or the quotas, but not with attestations
+    generation_version: Count = 0
+    #: in the heartbeats of a single voter: `PolicyRecord.confirmation` of the current policy
+    policy: bytes = b""
 
 
 class CandidateReport(ChangeRequest, frozen=True):

@@ -5,7 +5,7 @@ that it receives heartbeats from. The median decides which clock is wrong. Witho
 clock counts as correct.
 
 A node whose heartbeats are rejected because of their timestamps is also queried, since either its clock or
-the local one is wrong.
+the local one is wrong. An idle node is queried less often while the timestamps of its heartbeats agree.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class ClockCheck:
         self._suspected = asyncio.Event()
         #: suspects whose clocks do differ from ours, by tag
         self._differing: dict[bytes, _Differing] = {}
-        #: the last offsets of nodes with the low reporting rate, by tag, with the monotonic time in ms
+        #: the last offsets of idle nodes, by tag, with the monotonic time in ms
         self._recent: dict[bytes, tuple[int, int]] = {}
         responder.serve(CLOCK, self.answer)
 
@@ -99,6 +99,12 @@ class ClockCheck:
         """Compare the clocks soon, because a heartbeat from `other` was rejected for its timestamp."""
         if other.tag != self._tag and other.tag not in self._suspects and len(self._suspects) < SUSPECTS_MAX:
             self._suspects[other.tag] = other
+            self._suspected.set()
+
+    def observe(self, other: Identity, signed_ms: int) -> None:
+        """Take the time of a signed heartbeat. If it differs, its sender is queried again."""
+        if other.tag in self._recent and abs(self._clock.now_ms() - signed_ms) >= WARN_MS:
+            del self._recent[other.tag]
             self._suspected.set()
 
     def answered(self, tag: bytes) -> bool:
@@ -154,12 +160,12 @@ class ClockCheck:
             self._suspects.pop(tag, None)
 
     async def _recent_offset(self, other: Identity) -> int | None:
-        """A node with the low reporting rate is not queried each time, as long as the clocks agree."""
-        if other.tag in self._recent:
+        """An idle node is not queried each time, as long as the clocks agree."""
+        if other.tag in self._recent and self._directory.alive(other.tag):
             return self._recent[other.tag][0]
         offset_ms = await self._offset(other)
         last = self._directory.last(other.tag)
-        if self._votes and last and last.low_rate and offset_ms is not None and abs(offset_ms) < WARN_MS:
+        if last and last.idle and offset_ms is not None and abs(offset_ms) < WARN_MS:
             self._recent[other.tag] = offset_ms, self._clock.mono_ms()
         return offset_ms
 

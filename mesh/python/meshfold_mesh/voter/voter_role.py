@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from msgspec import structs
+
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError
 from meshfold_core.ports.control_log import LogStatus
@@ -251,8 +253,11 @@ class VoterRole:
         return self.services.expires_ms if self.services is not None else {}
 
     def status(self) -> list[GroupRow]:
-        """The row of the control log in `status`; none on a node that is not a voter."""
-        return [self.services.control.status()] if self.services is not None else []
+        """The row of the control log in heartbeats; none on a node that is not a voter."""
+        if self.services is None:
+            return []
+        control = self.services.control
+        return [structs.replace(control.status(), policy=control.policy_store.heartbeat_confirmation())]
 
     def silent_members(self) -> list[str]:
         """The members that a voter does not hear any more.

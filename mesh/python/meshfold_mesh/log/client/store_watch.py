@@ -1,17 +1,20 @@
 """Keeps a node informed about the stream, with one query for all of its routes.
 
 The heartbeats of the voters carry a version of the store. The node repeats its query only when that has
-changed, or if it hears no voter. At the low reporting rate, it does not.
+changed, or if it hears no voter. New attestations count as a change only while it waits for one. At the low
+reporting rate, nothing does.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Final
 
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.store import DURABLE_GENERATION, Generation, GenerationQuery, Quota
 from meshfold_mesh.rpc.voter_client import VoterClient
 
@@ -41,7 +44,7 @@ class StoreWatch:
         self._voters = voters
         self._on_quota = on_quota
         self._known = Generation("")
-        self._versions: list[int] = []
+        self._announced: list[GroupRow] = []
         self._asked_ms = -QUERY_MS_MAX
         self._asking = asyncio.Lock()
 
@@ -49,28 +52,29 @@ class StoreWatch:
         """Record the generation in the response to a declaration."""
         if generation != self._known.generation:
             self._known = Generation(generation)
-            self._versions = []
+            self._announced = []
             self._asked_ms = self._clock.mono_ms()
 
-    def _announced_versions(self) -> list[int]:
+    def _announced_rows(self) -> list[GroupRow]:
         directory = self._trust.directory
         heartbeats = (directory.last(voter.tag) for voter in self._trust.voters if directory.alive(voter.tag))
-        return [row.store_version for heartbeat in heartbeats if heartbeat for row in heartbeat.groups]
+        return [row for heartbeat in heartbeats if heartbeat for row in heartbeat.groups]
 
-    async def current(self, address: str) -> Generation:
+    async def current(self, address: str, *, awaits_attestation: bool = False) -> Generation:
         """Return the state of the stream. It raises the errors of `VoterClient.ask`.
 
         :param address: a route that this node may read
+        :param awaits_attestation: whether `attested_seq` has to be current, too
         """
         async with self._asking:
             now_ms = self._clock.mono_ms()
-            versions = self._announced_versions()
-            is_current = (
-                self._versions and versions and (versions == self._versions or self._reporting.is_low)
-            )
+            rows = self._announced_rows()
+            version = attrgetter("store_version" if awaits_attestation else "generation_version")
+            is_same = list(map(version, rows)) == list(map(version, self._announced))
+            is_current = self._announced and rows and (is_same or self._reporting.is_low)
             if now_ms - self._asked_ms >= (QUERY_MS_MAX if is_current else QUERY_MS_MIN):
                 self._known = await self._voters.ask(DURABLE_GENERATION, GenerationQuery(address))
-                self._versions = versions
+                self._announced = rows
                 self._asked_ms = now_ms
                 if self._known.quota is not None:
                     self._on_quota(address, self._known.quota)

@@ -22,13 +22,15 @@ class StoreWatches:
         """See `StoreWatch.declared`."""
         self._watches[alias_of(generation)].declared(generation)
 
-    async def current(self, address: str, declared_in: str) -> Generation:
+    async def current(
+        self, address: str, declared_in: str, *, awaits_attestation: bool = False
+    ) -> Generation:
         """See `StoreWatch.current`.
 
         :param declared_in: the generation of the route's last declaration; empty for the default stream
         """
         alias = alias_of(declared_in)
-        known = await self._watches[alias].current(address)
+        known = await self._watches[alias].current(address, awaits_attestation=awaits_attestation)
         if alias_of(known.generation) != alias:
             # The route was purged and then assigned to another stream, so this does not apply to the others.
             self._watches.pop(alias, None)

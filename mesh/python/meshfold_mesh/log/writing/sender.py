@@ -431,7 +431,9 @@ class OutboxSender:
             except MeshfoldError as error:
                 if error.retryable:
                     raise
-        stream = await self._log.watch.current(self._route.address, outbox.declared.generation)
+        stream = await self._log.watch.current(
+            self._route.address, outbox.declared.generation, awaits_attestation=bool(outbox.receipts)
+        )
         if stream.generation != outbox.declared.generation or not self._answered:
             self.verify_soon()
         await self._confirm_receipts(stream.attested_seq)

@@ -65,6 +65,10 @@ LEAD_MS: Final = 500
 #: The seconds for which a silent node still receives key packets, because that node or this voter may only be
 #: slow.
 SILENT_S: Final = 60.0
+#: A new record is published in full for this long, so that a node that loses a message needs no query.
+REPEAT_MS: Final = 30_000
+#: Heartbeats stop confirming the record if the regular `publish` has not succeeded for this long.
+CONFIRM_MS: Final = 6_000
 RETRIES_MAX: Final = 8
 POLICY_KEY: Final = "policy"
 #: The log keys of the voter list in force, and of the next one while a change is under way.
@@ -110,6 +114,10 @@ class PolicyStore:
         self._trust = trust
         #: the last record for the nodes with the low reporting rate, and when it was sent
         self._low_rate_sent = (b"", 0)
+        #: the last record for the other nodes, and when it was first sent
+        self._first_sent = (b"", 0)
+        #: the record that heartbeats may confirm, its confirmation, and when `publish` has last checked it
+        self._confirmed: tuple[PolicyRecord, bytes, int] | None = None
         self._sealer = sealer
         self._connection = connection
         self._policy_sync = policy_sync
@@ -638,7 +646,7 @@ class PolicyStore:
         return bool(shreddable_below(self.record.epochs, paths))
 
     async def publish(self) -> None:
-        """Publish the record, after each change and regularly. This node applies it first."""
+        """Publish the record after each change, and confirm it regularly. This node applies it first."""
         if not self.is_current:
             # `lead` will have the new voters sign it.
             return
@@ -648,11 +656,29 @@ class PolicyStore:
             own = self._trust.book.grants_of(me.identity.tag)
             self._policy_sync.install(self.packet_for(me.identity, own), own=self.record)
         self._policy_sync.take(raw, fresh=True)
-        await self._send_policy(raw, is_low_rate=False)
+        is_new = raw != self._first_sent[0]
+        is_known = not is_new and me.clock.mono_ms() - self._first_sent[1] > REPEAT_MS
+        confirmation = self.record.confirmation()
+        self._confirmed = (self.record, confirmation, me.clock.mono_ms()) if is_known else None
+        if not self.heartbeat_confirmation():
+            await self._send_policy(confirmation if is_known else raw, is_low_rate=False)
+        if is_new:
+            self._first_sent = raw, me.clock.mono_ms()
         last, sent_ms = self._low_rate_sent
         if raw != last or me.clock.mono_ms() - sent_ms >= 1000 * LOW_RATE_S:
             await self._send_policy(raw, is_low_rate=True)
             self._low_rate_sent = raw, me.clock.mono_ms()
+
+    def heartbeat_confirmation(self) -> bytes:
+        """Return the confirmation of the record if heartbeats may carry it now, or empty bytes.
+
+        Only a single voter is a majority by itself. One of several has to prove its leadership each time.
+        """
+        if self._confirmed is None or len(self._trust.known_voters.replicas) > 1:
+            return b""
+        record, confirmation, checked_ms = self._confirmed
+        is_recent = self._me.clock.mono_ms() - checked_ms <= CONFIRM_MS
+        return confirmation if is_recent and record is self.record else b""
 
     async def _send_policy(self, raw: bytes, *, is_low_rate: bool) -> None:
         me = self._me

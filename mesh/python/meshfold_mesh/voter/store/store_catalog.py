@@ -16,6 +16,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 from functools import cached_property, reduce
 from typing import Final, Literal, NamedTuple, TypeVar
@@ -57,6 +58,7 @@ __all__ = (
     "StoreCatalog",
     "StreamHead",
     "TaskRecord",
+    "generation_version",
     "is_compacted",
     "store_version",
     "task_key",
@@ -207,6 +209,14 @@ def task_key(name: str, node: str, task: str) -> str:
 def is_compacted(address: str, record: RouteRecord) -> bool:
     """Whether a route holds a state, whose writer removes the entries that it has replaced."""
     return record.delivery == "latest" or address.startswith(CHANGELOGS)
+
+
+def generation_version(log: RaftLog) -> int:
+    """Return `GroupRow.generation_version`."""
+    heads = log.state.snapshot(f"{PREFIX}head").values()
+    limits = (log.state.values.get(PREFIX + key) for key in ("quotas", "capacity"))
+    generations = sum(zlib.crc32(_HEAD.decode(head.value).generation.encode()) for head in heads)
+    return generations + sum(record.version for record in limits if record is not None)
 
 
 def store_version(log: RaftLog) -> int:
