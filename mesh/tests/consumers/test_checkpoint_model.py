@@ -193,18 +193,21 @@ class SavedOffsetModel(Model):
         self.saved = SavedOffset(self.state.joined())
         self.saved.committed()
         self.offset = (self.committed or ReaderOffset()).copy()
+        if self.maybe(0.8):
+            self.offset.track_changes()
 
     async def read(self) -> None:
         self.offset.missed += 1
         self.offset.touch(b"source %d" % self.chance.randrange(8)).entry_seq = self.offset.missed
 
     async def evict(self) -> None:
-        self.offset.sources = dict(list(self.offset.sources.items())[1:])
+        self.offset.sources.pop(next(iter(self.offset.sources), b""), None)
 
     async def commit(self) -> None:
         offset = None if self.maybe(0.05) else self.offset.copy()
         whole = self.maybe(0.1)
-        parts = self.saved.capture(offset, whole=whole)
+        current = self.offset.without(self.offset.stream_offset, []) if self.maybe(0.5) else self.offset
+        parts = self.saved.capture(offset and current, whole=whole)
         sizes = [len(data) for data in unframed(self.state.joined().get("offset", b""))]
         if whole or not offset or not self.committed or sizes[0] < max(SMALL_BYTES, sum(sizes[1:])):
             assert parts == SavedOffset.parts_of(offset)

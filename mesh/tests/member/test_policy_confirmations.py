@@ -13,7 +13,7 @@ from meshfold.testing import SimulatedMesh, simulate
 from meshfold_security import CLOCK_MS_MAX
 from meshfold_testing.broker.client import ClientConnection
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("voters", [["a"], ["a", "b"]], ids=["one", "two"])]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("voters", [["a"], ["a", "b", "c"]], ids=["one", "three"])]
 
 
 class HostileBroker:
