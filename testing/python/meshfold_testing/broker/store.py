@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -23,6 +24,9 @@ RECORD_BYTES: Final = 30
 HEADERS_BYTES: Final = 4
 #: How long the id of a message keeps others with that id out.
 DUPLICATE_NS: Final = 120 * 10**9
+#: The messages of a pattern that matches more subjects than this are indexed, for up to so many patterns.
+INDEXED_SUBJECTS: Final = 16
+PATTERNS_MAX: Final = 64
 
 
 class StreamConfig(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -75,6 +79,8 @@ class Stream:
         #: the numbers in rising order, of all messages and by subject
         self._numbers: list[int] = []
         self._by_subject: dict[bytes, list[int]] = {}
+        #: the same by pattern, until a message is removed
+        self._by_pattern: dict[bytes, list[int]] = {}
         #: the number and time of recent messages that have an id, the oldest first
         self._ids: dict[bytes, tuple[int, int]] = {}
 
@@ -100,10 +106,14 @@ class Stream:
         self.size_bytes += record.size_bytes
         self._numbers.append(record.seq)
         self._by_subject.setdefault(record.subject, []).append(record.seq)
+        for pattern, numbers in self._by_pattern.items():
+            if matches(pattern, record.subject):
+                numbers.append(record.seq)
 
     def remove(self, seq: int) -> None:
         """Remove a message that is there."""
         record = self.records.pop(seq)
+        self._by_pattern.clear()
         self.size_bytes -= record.size_bytes
         for numbers in (self._numbers, self._by_subject[record.subject]):
             del numbers[bisect_left(numbers, seq)]
@@ -158,13 +168,25 @@ class Stream:
     def _subjects(self, pattern: bytes) -> Iterable[bytes]:
         if is_literal(pattern):
             return (pattern,) if pattern in self._by_subject else ()
-        return [subject for subject in self._by_subject if matches(pattern, subject)]
+        # With thousands of routes, comparing the literal end first is much faster.
+        end = b"" if pattern.endswith(b">") else pattern.rpartition(b"*")[2]
+        return [
+            subject for subject in self._by_subject if subject.endswith(end) and matches(pattern, subject)
+        ]
 
     def _select(self, filters: Sequence[bytes]) -> list[list[int]]:
         """Return lists of numbers, none of them empty."""
         if not filters:
             return [self._numbers] if self._numbers else []
-        return [self._by_subject[subject] for pattern in filters for subject in self._subjects(pattern)]
+        return [numbers for pattern in filters for numbers in self._numbers_of(pattern)]
+
+    def _numbers_of(self, pattern: bytes) -> list[list[int]]:
+        if pattern not in self._by_pattern:
+            lists = [self._by_subject[subject] for subject in self._subjects(pattern)]
+            if len(lists) <= INDEXED_SUBJECTS or len(self._by_pattern) >= PATTERNS_MAX:
+                return lists
+            self._by_pattern[pattern] = sorted(chain.from_iterable(lists))
+        return [self._by_pattern[pattern]]
 
 
 class BrokerStore:
