@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import combinations
 from typing import Any, Final
 
@@ -31,6 +32,7 @@ from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import is_clocked, is_stateful, uses_clock
 from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
+from meshfold_mesh.consumers.pipelines.route_selection import RouteSelection
 from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
 from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
@@ -311,6 +313,12 @@ class OperatorsTask(Task):
         super().__init__(context)
         self._is_cleared = False
         #: During a rewind: the parts that replace the rebuilt ones at its end.
+        self._declared = RouteSelection(
+            context.graph, lambda route: route in self._routes and route not in self._wiring.inner
+        )
+        self._undeclared = RouteSelection(
+            context.graph, lambda route: route not in self._routes and route not in self._wiring.inner
+        )
         self._kept = {name: data for name, data in context.saved.items() if name.startswith(_KEPT)}
         self._graph = context.graph
         self._counters = context.counters
@@ -550,18 +558,16 @@ class OperatorsTask(Task):
         graph = self._graph
         parts = self._save_operators(whole=whole)
         parts |= self._actors.save()
-        for route in known_routes(graph):
-            if route in self._wiring.inner:
-                continue
-            if route in self._routes and (event := graph.latest(route)) is not None:
-                if event.payload_size <= LATEST_BYTES_MAX and not (route.placeholders or route.shreddable):
-                    parts[_LATEST + route.address] = described(route, pack_event(event))
-            elif route not in self._routes and published(graph, route):
-                raise WiringError(
-                    f"{graph.name} published on {route.text}, which is not one of its outputs",
-                    fix="list all output routes in `outputs`",
-                    item=route.text,
-                )
+        for route in self._declared.current():
+            event = None if route.placeholders or route.shreddable else graph.latest(route)
+            if event is not None and event.payload_size <= LATEST_BYTES_MAX:
+                parts[_LATEST + route.address] = described(route, pack_event(event))
+        for route in filter(partial(published, graph), self._undeclared.current()):
+            raise WiringError(
+                f"{graph.name} published on {route.text}, which is not one of its outputs",
+                fix="list all output routes in `outputs`",
+                item=route.text,
+            )
         self._count()
         return {**self._kept} if self._is_cleared else {**parts, **self._kept}
 

@@ -33,6 +33,7 @@ from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.route_selection import RouteSelection
 from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
@@ -120,6 +121,7 @@ class TaskGraph:
             incarnation=producer_id.incarnation if self._filter is None else self._filter.graph_incarnation,
         )
         self.graph = graph
+        self._numbered = RouteSelection(graph, self._is_numbered)
         stored = {*spec.inputs, *spec.live_inputs, *(route for route in spec.outputs if route.has_history)}
         set_intermediate(graph, [route.tag for route in (*spec.routes, *spec.outputs) if route not in stored])
         if problems is not None:
@@ -384,7 +386,7 @@ class TaskGraph:
         record_losses(self.spec.name, self.counters, head.counters, self._clock.now()[0] // 10**6)
         head.counters = dict(self.counters)
         # The numbers of routes that only another version has are kept for it.
-        routes = (route for route in known_routes(self.graph) if self._is_numbered(route))
+        routes = self._numbered.current()
         head.numbers = head.numbers | {route.address: published(self.graph, route) for route in routes}
         if self._filter is not None:
             head.numbers |= self._filter.numbers
