@@ -13,7 +13,10 @@ from meshfold.testing import SimulatedMesh, simulate
 from meshfold_security import CLOCK_MS_MAX
 from meshfold_testing.broker.client import ClientConnection
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("voters", [["a"], ["a", "b", "c"]], ids=["one", "three"])]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("voters", [["a"], ["a", "b", "c"]], ids=["one", "three"]),
+]
 
 
 class HostileBroker:
