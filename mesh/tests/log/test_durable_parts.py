@@ -22,7 +22,7 @@ from meshfold_mesh.log.disk.write_ahead_log import BLOCK_BYTES, OpenRow, Row
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import UnfinishedRange
 from meshfold_mesh.log.reading.latest_table import LatestTable
-from meshfold_mesh.protocol.store import StoreSummary, StreamOffset
+from meshfold_mesh.protocol.store import StoreSummary, StreamOffset, StreamSummary
 from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
 from meshfold_ops.cli.store_check import StoreState, assess_store
 from meshfold_security import NodeKeys
@@ -305,6 +305,10 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
     replicated = structs.replace(summary, replicas=3)
     strong = StoreState(replicated).with_config({"sync_always": True, "strict": True})
     assert assess_store({"cluster": "c"}, strong)[1] == ""
+    two = StoreState(
+        structs.replace(replicated, other_streams={"fleet": StreamSummary(stream="F", replicas=1)})
+    )
+    assert assess_store({"cluster": "c"}, two)[1] == "nats stream edit F --replicas 3"
     for name, advice in (("10.0.0.1", "10.0.0.1"), ("Server name unknown at this time", "that is missing")):
         weakened = StoreState(structs.replace(replicated, offline=(name,)))
         assert f"server {advice}, or a new one" in assess_store({}, weakened)[1]

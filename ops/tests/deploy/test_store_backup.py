@@ -16,6 +16,8 @@ from mesh.tests.support.store_faults import MIB, api, confirmed, state_of
 from mesh.tests.support.storing import BLOBS, COUNTS, POLL_S, restart_server, store, values
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.mesh import LocalMesh, Node
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.store import DURABLE_STORE
 from meshfold_ops.cli.app import run_command
 from meshfold_ops.deploy.store_backup import restore_store
 
@@ -24,6 +26,12 @@ pytestmark = pytest.mark.slow
 
 async def store_command(mesh: LocalMesh, *words: str) -> int:
     return await asyncio.to_thread(run_command, ["store", *words, f"--context={mesh.state_dir}/context.json"])
+
+
+async def assign_stream(mesh: LocalMesh, route: str) -> None:
+    (rules := mesh.state_dir / "streams.toml").write_text(f'[streams]\nfleet = ["{route}"]')
+    words = ["apply", str(rules), f"--context={mesh.state_dir}/context.json"]
+    assert await asyncio.to_thread(run_command, words) == 0
 
 
 async def has_counts(hub: Node, *, stored: int, lost: int) -> None:
@@ -40,6 +48,7 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
 ) -> None:
     file = tmp_path / "store.backup"
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await assign_stream(mesh, BLOBS.text)
         shared = edge.share(COUNTS)
         await store(edge, shared, range(20))
         # More than the server sends without a reply.
@@ -86,6 +95,25 @@ async def test_the_voters_know_of_a_restore_when_the_command_returns(
         assert (len(past), past.gaps) == (20, ())
 
 
+async def test_a_restore_replaces_only_the_stream_that_was_lost(
+    mesh: LocalMesh, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = str(tmp_path / "store.backup")
+    async with mesh.node("hub") as hub:
+        await assign_stream(mesh, COUNTS.text)
+        async with mesh.node("edge") as edge:
+            await store(edge, edge.share(COUNTS), range(20))
+            await store(edge, blobs := edge.share(BLOBS), [b"before"])
+            assert await store_command(mesh, "backup", file) == 0
+            await store(edge, blobs, [b"after"])
+        name = (await hub.admin.query(DURABLE_STORE, NOTHING)).other_streams["fleet"].stream
+        await hub.diagnostics.transport.request(f"$JS.API.STREAM.DELETE.{name}", b"", timeout_s=WAIT_S)
+        await has_counts(hub, stored=0, lost=20)
+        assert await store_command(mesh, "restore", file, "--yes") == 0
+        assert "still has the stream default" in capsys.readouterr().err
+        assert [len(await hub.history(route)) for route in (COUNTS, BLOBS)] == [20, 2]
+
+
 class StallingFile(io.BytesIO):
     """Its first chunk takes longer to read than the server waits for one."""
 
@@ -109,6 +137,6 @@ async def test_a_restore_repeats_an_upload_that_the_server_has_abandoned(
         restart_server(mesh)
         await has_counts(hub, stored=0, lost=20)
         await asyncio.to_thread(
-            asyncio.run, restore_store(hub.admin.context, StallingFile(file.read_bytes()))
+            asyncio.run, restore_store(hub.admin.context, StallingFile(file.read_bytes()), ["default"])
         )
         await has_counts(hub, stored=20, lost=0)

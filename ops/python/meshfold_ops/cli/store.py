@@ -15,6 +15,7 @@ from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_mesh.base.files import as_config_error
 from meshfold_mesh.base.sizes import parse_size
 from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.rules import RULES_EXPORT, RulesQuery
 from meshfold_mesh.protocol.store import (
     DURABLE_SET_QUOTA,
     DURABLE_USAGE,
@@ -134,10 +135,14 @@ def restore(
 
     Example: meshfold store restore store.backup --yes
     """
+    from meshfold_mesh.rules import parse_rules
     from meshfold_ops.deploy.store_backup import restore_store
 
     async def replace_store(source: IO[bytes], node: Node) -> int:
-        messages = await restore_store(node.admin.context, source)
+        rules = parse_rules((await node.admin.query(RULES_EXPORT, RulesQuery())).text)
+        messages, skipped = await restore_store(node.admin.context, source, rules.streams.aliases)
+        for reason in skipped.values():
+            say(f"{reason}, so it was not restored")
         # Otherwise the voters notice the new stream by themselves, some seconds later.
         with contextlib.suppress(MeshfoldError):
             await node.admin.query(DURABLE_CHECK, CheckStream([]))

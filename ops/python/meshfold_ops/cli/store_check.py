@@ -13,7 +13,8 @@ from meshfold_core.errors import MeshfoldError, StoreUnavailable, TransportTimeo
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.node import Node
-from meshfold_mesh.protocol.store import StoreSummary
+from meshfold_mesh.protocol.store import StoreSummary, StreamSummary
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.transport import NatsTransport
 
 __all__ = ("StoreState", "assess_store", "inspect_store")
@@ -83,6 +84,29 @@ async def _server_config(context: Context) -> _ServerConfig | None:
         await transport.close()
 
 
+def _assess_replicas(stream: StreamSummary, *, is_clustered: bool) -> tuple[str, str]:
+    replicas = stream.replicas or (3 if is_clustered else 1)
+    if offline := stream.offline:
+        # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.
+        which = "that is missing" if any(" " in name for name in offline) else ", ".join(offline)
+        return (
+            f"only {replicas - len(offline)} of {replicas} replicas are left",
+            (
+                f"start the NATS server {which}, or a new one with its address and server name"
+                ' (see "A lost host" in docs/operate/recovery.md)'
+            ),
+        )
+    if replicas >= 3:
+        return f"{replicas} replicas survive the loss of {(replicas - 1) // 2} of their machines", ""
+    return (
+        (
+            f"replicas {replicas}: storing stops while a server is down,"
+            " and a lost disk is refilled from outboxes"
+        ),
+        f"nats stream edit {stream.stream} --replicas 3" if is_clustered else "",
+    )
+
+
 def assess_store(server: Mapping[str, object], state: StoreState) -> tuple[str, str]:
     """Return a description of the failures that the store survives, and the recommended changes.
 
@@ -96,24 +120,11 @@ def assess_store(server: Mapping[str, object], state: StoreState) -> tuple[str, 
         ) else ""
     config = state.config or _ServerConfig()
     fixes = list[str]()
-    replicas = store.replicas or (3 if server.get("cluster") else 1)
     parts = [f"{store.routes} durable routes and task states survive a crash of the server"]
-    if offline := store.offline:
-        parts.append(f"only {replicas - len(offline)} of {replicas} replicas are left")
-        # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.
-        which = "that is missing" if any(" " in name for name in offline) else ", ".join(offline)
-        fixes.append(
-            f"start the NATS server {which}, or a new one with its address and server name"
-            ' (see "A lost host" in docs/operate/recovery.md)'
-        )
-    elif replicas >= 3:
-        parts.append(f"{replicas} replicas survive the loss of {(replicas - 1) // 2} of their machines")
-    else:
-        parts.append(
-            f"replicas {replicas}: storing stops while a server is down,"
-            " and a lost disk is refilled from outboxes"
-        )
-        fixes += [f"nats stream edit {store.stream} --replicas 3"] if server.get("cluster") else []
+    for alias, stream in {DEFAULT_STREAM: store, **store.other_streams}.items():
+        text, fix = _assess_replicas(stream, is_clustered=bool(server.get("cluster")))
+        parts.append(f"stream {alias}: {text}" if store.other_streams else text)
+        fixes += [fix] if fix and fix not in fixes else []
     if config.sync_always:
         parts.append("sync_interval always survives a power failure")
     elif sync_s := config.sync_interval_ns / 1e9:

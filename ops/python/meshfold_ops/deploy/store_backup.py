@@ -1,7 +1,8 @@
-"""Copies the stream of a mesh to a file and back, with the snapshot API of JetStream.
+"""Copies the streams of a mesh to a file and back, with the snapshot API of JetStream.
 
-A single NATS server deletes its stream when it joins a cluster, so a backup is how the events get there. The
-file has one line of JSON with the configuration and the state of the stream, and then the server's snapshot.
+A single NATS server deletes its streams when it joins a cluster, so a backup is how the events get there. For
+each stream, the file has one line of JSON with its configuration and state, and then the server's snapshot in
+chunks. Each chunk follows its length in four bytes, and the last one is empty.
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator
-from typing import IO, Any, Final
+from collections.abc import AsyncGenerator, Collection, Iterator
+from typing import IO, Any, Final, NamedTuple
 
 import msgspec
 
@@ -19,10 +20,11 @@ from meshfold_core.ports.transport import Message
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.protocol.store import STREAM_REPLICAS
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import NatsTransport
 
-__all__ = ("back_up_store", "restore_store")
+__all__ = ("Restored", "back_up_store", "restore_store")
 
 #: Seconds for which the server may be silent.
 CALL_S: Final = 60.0
@@ -37,17 +39,27 @@ CLEANUP_S: Final = 6.0
 UPLOAD_ATTEMPTS: Final = 3
 CHUNK_BYTES: Final = 128 * 1024
 HEAD_BYTES_MAX: Final = 1024 * 1024
+CHUNK_BYTES_MAX: Final = 8 * CHUNK_BYTES
 #: Attempts to replace the current stream, which the voters create again as soon as they miss it.
 REPLACE_ATTEMPTS: Final = 20
 #: JetStream's `err_code` if another stream has the subjects.
 SUBJECTS_OVERLAP: Final = 10065
 
 
+class Restored(NamedTuple):
+    """The result of a restore."""
+
+    messages: int
+    #: by the alias of a stream in the backup: why it was not restored
+    skipped: dict[str, str]
+
+
 class _Head(msgspec.Struct):
-    """The first line of a backup."""
+    """The line before the snapshot of a stream."""
 
     config: dict[str, Any]
     state: dict[str, Any]
+    is_last: bool
 
 
 class _Refusal(msgspec.Struct):
@@ -82,7 +94,7 @@ class _Client:
 
     def __init__(self, context: Context) -> None:
         self.inbox = f"_INBOX.{os.urandom(8).hex()}"
-        self.subject = Subjects(context.cluster).every("s")
+        self._subjects = Subjects(context.cluster)
         if context.login is not None:
             login = context.login
         elif context.authority_dir is not None:
@@ -95,6 +107,17 @@ class _Client:
             login=login if context.tls is None else login.over(context.tls),
             inbox_prefix=self.inbox,
         )
+
+    def subject(self, alias: str) -> str:
+        return self._subjects.in_stream(alias).every("s")
+
+    def alias_in(self, config: dict[str, Any]) -> str | None:
+        """Return the alias of a stream, or None if it belongs to another mesh."""
+        for subject in map(str, config.get("subjects", ())):
+            alias = subject.removesuffix(".s.>").partition("-")[2] or DEFAULT_STREAM
+            if subject == self.subject(alias):
+                return alias
+        return None
 
     async def send(self, subject: str, data: bytes, timeout_s: float = CALL_S) -> _Response:
         message = await self.transport.request(subject, data, timeout_s=timeout_s)
@@ -124,77 +147,119 @@ async def _connected(context: Context) -> AsyncGenerator[_Client]:
 
 
 async def back_up_store(context: Context, file: IO[bytes]) -> int:
-    """Write the stream to a file, and return the number of its messages. The mesh can keep running.
+    """Write all streams to a file, and return the number of their messages. The mesh can keep running.
 
     :raises ConfigError: if this machine is not a voter, or the mesh has no stream
     :raises StoreUnavailable, TransportTimeout: if the server fails; the file is then incomplete
     :raises OSError: if the file cannot be written
     """
     async with _connected(context) as client:
-        if not (names := await client.streams(client.subject)):
+        aliases: dict[str, str] = {}
+        for name in await client.streams(client.subject("*")):
+            if (alias := client.alias_in((await client.call(f"INFO.{name}")).config)) is not None:
+                aliases[name] = alias
+        if not aliases:
             raise ConfigError("the store is empty, so there is nothing to back up")
-        # The server limits the chunks that have no reply yet.
-        chunks = asyncio.Queue[Message]()
-        inbox = f"{client.inbox}.snapshot.chunks"
-        await client.transport.subscribe(inbox, chunks.put_nowait)
-        started = await client.call(
-            f"SNAPSHOT.{names[0]}", deliver_subject=inbox, no_consumers=True, chunk_size=CHUNK_BYTES
-        )
-        file.write(msgspec.json.encode(_Head(started.config, started.state)) + b"\n")
-        while True:
-            try:
-                async with asyncio.timeout(CALL_S):
-                    chunk = await chunks.get()
-            except TimeoutError:
-                raise TransportTimeout(
-                    "the server has stopped sending the store", subject=inbox, timeout_s=CALL_S
-                ) from None
-            if not chunk.data:
-                break
-            file.write(chunk.data)
-            if chunk.reply:
-                await client.transport.publish(chunk.reply, b"")
-        if (status := chunk.headers.get("Status", "204")) != "204":
-            raise _failed(f"the snapshot has ended with the status {status}")
-        return int(started.state["messages"])
+        # The checkpoints come first, so that they are not ahead of the inputs and outputs in the backup.
+        names = sorted(aliases, key=lambda name: aliases[name] != DEFAULT_STREAM)
+        return sum([await _download(client, name, file, is_last=name == names[-1]) for name in names])
 
 
-def _read_head(file: IO[bytes], subject: str) -> _Head:
-    with contextlib.suppress(ValueError):
-        head = msgspec.json.decode(file.readline(HEAD_BYTES_MAX), type=_Head)
-        if subject in head.config.get("subjects", ()):
-            return head
-    raise ConfigError(
-        "this is not a backup of the store of this mesh", fix="pass a file from `meshfold store backup`"
+async def _download(client: _Client, name: str, file: IO[bytes], *, is_last: bool) -> int:
+    # The server limits the chunks that have no reply yet.
+    chunks = asyncio.Queue[Message]()
+    inbox = f"{client.inbox}.snapshot.{name}"
+    await client.transport.subscribe(inbox, chunks.put_nowait)
+    started = await client.call(
+        f"SNAPSHOT.{name}", deliver_subject=inbox, no_consumers=True, chunk_size=CHUNK_BYTES
+    )
+    file.write(msgspec.json.encode(_Head(started.config, started.state, is_last)) + b"\n")
+    while True:
+        try:
+            async with asyncio.timeout(CALL_S):
+                chunk = await chunks.get()
+        except TimeoutError:
+            raise TransportTimeout(
+                "the server has stopped sending the store", subject=inbox, timeout_s=CALL_S
+            ) from None
+        if not chunk.data:
+            break
+        file.write(len(chunk.data).to_bytes(4) + chunk.data)
+        if chunk.reply:
+            await client.transport.publish(chunk.reply, b"")
+    if (status := chunk.headers.get("Status", "204")) != "204":
+        raise _failed(f"the snapshot has ended with the status {status}")
+    file.write(bytes(4))
+    return int(started.state["messages"])
+
+
+def _invalid() -> ConfigError:
+    return ConfigError(
+        "this is not a backup of the store of this mesh, or it is incomplete",
+        fix="pass a file from `meshfold store backup`",
     )
 
 
-async def restore_store(context: Context, file: IO[bytes]) -> int:
-    """Replace the stream with that of a backup, and return the number of its messages.
+def _read_heads(client: _Client, file: IO[bytes]) -> Iterator[tuple[str, _Head]]:
+    """Yield each stream with its alias. The caller reads its chunks."""
+    while True:
+        try:
+            head = msgspec.json.decode(file.readline(HEAD_BYTES_MAX), type=_Head)
+        except ValueError:
+            raise _invalid() from None
+        if (alias := client.alias_in(head.config)) is None:
+            raise _invalid()
+        yield alias, head
+        if head.is_last:
+            return
 
-    The current stream is deleted only after the server has accepted the whole backup. The voters then begin a
-    new generation, and the producers store again what the backup does not have.
 
-    :raises ConfigError: if this machine is not a voter, the file is no backup of this mesh, or the mesh still
-        uses the stream that the backup was made of
+def _read_chunk(file: IO[bytes]) -> bytes:
+    size = int.from_bytes(prefix := file.read(4))
+    if len(prefix) < 4 or size > CHUNK_BYTES_MAX or len(chunk := file.read(size)) < size:
+        raise _invalid()
+    return chunk
+
+
+async def restore_store(context: Context, file: IO[bytes], aliases: Collection[str]) -> Restored:
+    """Replace the streams that the servers have lost since a backup with their copies.
+
+    Nothing is deleted until the server has accepted all of these. The voters then begin new generations, and
+    the producers store again what the backup does not have.
+
+    :param aliases: the streams that the rules have
+    :raises ConfigError: if this machine is not a voter, the file is no backup of this mesh, or none of its
+        streams can be restored
     :raises StoreUnavailable, TransportTimeout: if the server fails, or rejects the backup
     :raises OSError: if the file cannot be read
     """
     async with _connected(context) as client:
-        head = _read_head(file, client.subject)
-        name = head.config["name"]
-        if await _working_stream(client) == name:
+        replicas = STREAM_REPLICAS if client.transport.server.get("cluster") else 1
+        uploaded: dict[str, dict[str, Any]] = {}
+        skipped: dict[str, str] = {}
+        total = 0
+        for alias, head in _read_heads(client, file):
+            if alias not in aliases:
+                skipped[alias] = f"the rules do not have the stream {alias}"
+            elif await _working_stream(client, alias) == head.config["name"]:
+                skipped[alias] = f"the store still has the stream {alias} that this backup was made of"
+            else:
+                uploaded[alias] = head.config = head.config | {"num_replicas": replicas}
+                messages = await _upload_with_retries(client, head, file)
+                if replicas > 1:
+                    await _wait_for_replicas(client, head.config["name"], messages)
+                total += messages
+            while alias in skipped and _read_chunk(file):  # noqa: ASYNC110 - it yields while it reads
+                await asyncio.sleep(0)
+        if not uploaded:
             raise ConfigError(
-                "the store still has the stream that this backup was made of, so nothing was restored",
+                f"{', and '.join(skipped.values())}, so nothing was restored",
                 fix="if the servers are being replaced, wait until all of them have restarted",
             )
-        replicas = STREAM_REPLICAS if client.transport.server.get("cluster") else 1
-        config = head.config | {"num_replicas": replicas}
-        messages = await _upload_with_retries(client, _Head(config, head.state), file)
-        if replicas > 1:
-            await _wait_for_replicas(client, name, messages)
-        await _replace(client, config)
-        return messages
+        # The checkpoints come last, so that a consumer finds the inputs after its offset.
+        for alias, config in reversed(uploaded.items()):
+            await _replace(client, alias, config)
+        return Restored(total, skipped)
 
 
 async def _upload_with_retries(client: _Client, head: _Head, file: IO[bytes]) -> int:
@@ -221,8 +286,14 @@ async def _upload(client: _Client, head: _Head, file: IO[bytes]) -> int:
         await client.call(f"DELETE.{unfinished}")
     config = head.config | {"subjects": [hidden]}
     upload = await client.call(f"RESTORE.{name}", config=config, state=head.state)
-    while chunk := file.read(CHUNK_BYTES):
-        await client.send(upload.deliver_subject, chunk)
+    try:
+        while chunk := _read_chunk(file):
+            await client.send(upload.deliver_subject, chunk)
+    except ConfigError:
+        # Otherwise the server waits for the rest, and rejects another attempt meanwhile.
+        with contextlib.suppress(StoreUnavailable, TransportTimeout):
+            await client.send(upload.deliver_subject, b"")
+        raise
     restored = await client.send(upload.deliver_subject, b"", RESTORE_S)
     return int(restored.state["messages"])
 
@@ -250,7 +321,7 @@ async def _wait_for_replicas(client: _Client, name: str, messages: int) -> None:
     raise _failed("not all servers have confirmed their copy of the backup")
 
 
-async def _working_stream(client: _Client) -> str:
+async def _working_stream(client: _Client, alias: str) -> str:
     """Wait until the voters have created a stream, and return its name.
 
     A server that has joined a cluster keeps its old stream for half a minute. Until it has deleted it,
@@ -261,7 +332,7 @@ async def _working_stream(client: _Client) -> str:
             while True:
                 with contextlib.suppress(TimeoutError, StoreUnavailable, TransportTimeout):
                     async with asyncio.timeout(PROBE_S):
-                        for name in await client.streams(client.subject):
+                        for name in await client.streams(client.subject(alias)):
                             cluster = (await client.call(f"INFO.{name}")).cluster
                             if not cluster or cluster.get("leader"):
                                 return name
@@ -269,10 +340,10 @@ async def _working_stream(client: _Client) -> str:
     raise _failed("the voters have not created a stream; if a server still has its old one, restart it")
 
 
-async def _replace(client: _Client, config: dict[str, Any]) -> None:
+async def _replace(client: _Client, alias: str, config: dict[str, Any]) -> None:
     """Delete the current stream, and give its subjects to the restored one."""
     for _ in range(REPLACE_ATTEMPTS):
-        for current in await client.streams(client.subject):
+        for current in await client.streams(client.subject(alias)):
             await client.call(f"DELETE.{current}")
         try:
             await client.call(f"UPDATE.{config['name']}", **config)
