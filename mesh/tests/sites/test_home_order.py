@@ -15,10 +15,12 @@ from typing import Any, Final
 import pytest
 
 import meshfold as mf
+from mesh.tests.support.store_faults import disk_of
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_mesh.log.client.entry_reader import EntryReader
 from meshfold_mesh.log.reading import home_order
-from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.store import DURABLE_STATE, DURABLE_STORE, RouteStateQuery, StreamOffset
 from meshfold_mesh.sites import incoming_progress
 
 pytestmark = pytest.mark.slow
@@ -88,6 +90,35 @@ def test_a_lookup_gives_the_values_of_its_site_after_an_outage(options: str) -> 
             bills += await deliver(centre, edge, range(11, 81))
         history = await stored(centre, office, BILLS, len(bills))
         assert (history.values, marked(history)) == (bills, [])
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("at_home", ["edge/fuel/prices", "edge/fuel/*"])
+def test_a_link_keeps_the_order_and_refills_with_two_streams_at_both_sites(at_home: str) -> None:
+    async def scenario(centre: SimulatedMesh) -> None:
+        ship = await link_ship(centre, 'priority = ["edge/fuel/litres"]')
+        await ship.apply(f'[streams]\nfuel = ["{at_home}"]')
+        await centre.apply('[streams]\nships = ["edge/fuel/*@*"]')
+        edge = await ship.start("edge")
+        office = await centre.start("office")
+        bill(office)
+        await edge.publish(tank("aft"), 1.0, until="replicated")
+        bills = await deliver(centre, edge, range(1, 11))
+        await stored(centre, office, BILLS, 1)
+        with centre.disconnect("relay"):
+            bills += await deliver(centre, edge, range(11, 41))
+        history = await stored(centre, office, BILLS, len(bills))
+        assert (history.values, marked(history)) == (bills, [])
+
+        summary = await office.admin.query(DURABLE_STORE, NOTHING)
+        centre.kill("broker")
+        del disk_of(centre).streams[summary.other_streams["ships"].stream or ""]
+        await centre.restart("broker")
+        await centre.advance(10)
+        await stored(centre, office, PRICES.at_site("ship"), 40)
+        intact = await office.admin.query(DURABLE_STATE, RouteStateQuery(tank("aft").at_site("ship").address))
+        assert intact.state is not None and intact.state.events == 1
 
     simulate(scenario)
 

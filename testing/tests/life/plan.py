@@ -21,6 +21,8 @@ WITH_SITE: Final = 0.1
 LARGE_PARTS: Final = 6
 #: How often a consumer that may have `failover` has none at first.
 ON_DISK: Final = 0.35
+#: The share of lives with two streams.
+TWO_STREAMS: Final = 0.5
 _PARTS: Final = (TABLE, FILE, *AT_GATEWAY, *AT_WORKERS)
 
 
@@ -32,11 +34,15 @@ class Plan:
     layout: Layout
     rounds: tuple[tuple[Action, ...], ...]
 
+    @property
+    def streams(self) -> int:
+        return 2 if Random(f"streams {self.seed}").random() < TWO_STREAMS else 1
+
     def __str__(self) -> str:
         rounds = ", then ".join(" + ".join(action.name for action in actions) for actions in self.rounds)
         on_disk = self.layout.release.on_disk
         parts = ", ".join(part + " on disk" * (part in on_disk) for part in self.layout.parts)
-        return f"{rounds} [{self.layout.voters} voting; {parts}]"
+        return f"{rounds} [{self.layout.voters} voting; streams: {self.streams}; {parts}]"
 
 
 def plan_of(seed: int, actions: Sequence[Action], layout: Layout | None = None) -> Plan:

@@ -10,12 +10,16 @@ from testing.tests.life.records import LINE
 from testing.tests.life.world import AT_WORKERS, CONTROL
 
 
-def plant_rules(writers: Iterable[str] = ("worker-*",), roles: str = "", nodes: str = "") -> str:
+def plant_rules(
+    writers: Iterable[str] = ("worker-*",), roles: str = "", nodes: str = "", streams: int = 1
+) -> str:
     """Return the text of `rules.toml`.
 
     :param writers: the workers that may write the setpoint
     :param roles, nodes: further tables of `[roles]`, and lines of `[nodes]`
+    :param streams: with 2, the inputs are in another stream than the results and checkpoints
     """
+    inputs = f'inputs = ["{LINE}/kiln/reading", "{LINE}/kiln/limit", "*/*/position"]' if streams == 2 else ""
     return f"""
 [roles.gateway]
 publishes = ["{LINE}/kiln/reading"]
@@ -43,6 +47,9 @@ publishes = ["{LINE}/kiln/limit"]
 reads = ["*/kiln/reading"]
 
 {roles}
+
+[streams]
+{inputs}
 
 [nodes]
 {nodes}

@@ -67,6 +67,7 @@ def _rules(plan: Plan) -> Callable[..., str]:
     kinds = _neighbours(plan)
     return partial(
         plant_rules,
+        streams=plan.streams,
         roles="\n".join(kind.roles for kind in kinds),
         nodes="\n".join(kind.nodes for kind in kinds),
     )

@@ -11,7 +11,6 @@ from typing import Any, Final
 import meshfold as mf
 from testing.tests.life.model.history import Sales
 from testing.tests.life.plant import Plant
-from testing.tests.life.rules import plant_rules
 
 ORDERS: Final = mf.route("shop/sales/orders", int, retention="1d")
 RECEIPTS: Final = mf.route("billing/sales/receipts", int, retention="1d")
@@ -64,7 +63,7 @@ async def handlers_publish_during_clean_stops(plant: Plant, dice: Random) -> Non
         node.on(RECEIPTS)(lambda order: sales.receipts.append(order))
 
     with plant.trouble("clean stops"):
-        await mesh.apply(plant_rules(roles=_ROLES, nodes=f'shop = ["shop"]\ncashier = {cashiers}'))
+        await mesh.apply(plant.rules(roles=_ROLES, nodes=f'shop = ["shop"]\ncashier = {cashiers}'))
         shop = await mesh.start(shop_app)
         for name in cashiers:
             await mesh.start((name, cashier))
