@@ -354,7 +354,7 @@ async def follow(mesh: LocalMesh, folder: MemberFolder, guest: Node) -> NatsTran
 async def readers_at(voter: Node) -> set[bytes]:
     """The tags of the nodes that have consumers."""
     handlers: Any = services_of(voter).store
-    stream = handlers._stream
+    stream = handlers._streams.named("default").stream
     return {stream.reader_of(name) for name in await stream.consumers(await stream.find())}
 
 
