@@ -16,6 +16,7 @@ from meshfold_mesh.log.client.jetstream import JetStream
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import DURABLE_STORE
 from meshfold_mesh.voter.store import scrubber
+from meshfold_mesh.voter.store.route_usages import RouteUsages
 from meshfold_testing.broker.store import Stream
 from meshfold_testing.programs import BrokerProgram
 
@@ -103,12 +104,14 @@ async def test_a_failing_purge_delays_no_attestation_and_the_next_leader_complet
 @pytest.mark.slow
 @pytest.mark.parametrize("has_table", [False, True])
 async def test_a_fleet_expires_without_a_filter_up_to_the_oldest_retained_message(
-    simulated_mesh: SimulatedMesh, purges: Purges, has_table: bool
+    simulated_mesh: SimulatedMesh, purges: Purges, monkeypatch: pytest.MonkeyPatch, has_table: bool
 ) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
     meters = [mf.route(f"edge/meter-{number}/watts", int, retention="96s") for number in range(5)]
     table = mf.route("edge/office/tariff", int, retention="7d")
+    # The voter expires the routes of a node near its quota ahead of the regular round.
+    monkeypatch.setattr(RouteUsages, "charged_to", lambda self, _: {meters[1].address} & self._routes.keys())
     for second in range(40):
         if has_table and second == 10:
             await edge.publish(table, 7, until="broker")

@@ -170,7 +170,7 @@ class RouteUsages:
         """Schedule the removal of what is beyond the retention of these routes at a time."""
         sent_patterns = cache(self._catalog.sent_patterns)
         run_ends: dict[str, tuple[int, bytes]] = {}
-        for address in sorted(addresses):
+        for address in sorted(addresses | self._due_with(addresses, now_ns)):
             usage = self.of(address)
             expired = usage.expired_events
             extents = usage.extents
@@ -196,6 +196,17 @@ class RouteUsages:
         for start in range(0, len(runs), READS_AT_ONCE):
             await all_of(self._record_expired_run(*run) for run in runs[start : start + READS_AT_ONCE])
         await self._save_floors(sorted(self._unscheduled))
+
+    def _due_with(self, addresses: set[str], now_ns: int) -> set[str]:
+        """Return the routes that reach the same age limit as one of these, so that one purge serves all."""
+
+        def is_due(address: str) -> bool:
+            usage = self._usages.get(address)
+            return usage is not None and usage.is_due_by_age(self._routes[address].retention, now_ns)
+
+        ages = {self._routes[address].retention.age_s for address in filter(is_due, addresses)}
+        routes = self._routes.items() if ages else ()
+        return {address for address, record in routes if record.retention.age_s in ages and is_due(address)}
 
     async def _record_expired_run(self, usage: RouteUsage, seq: int, writer: bytes) -> None:
         """Read the last entry of a run before it is purged. A failure must not prevent the purge."""

@@ -326,6 +326,10 @@ class RouteUsage(msgspec.Struct):
             return saved_floor_seq
         return max(self.floor_seq, self.spans[0].first_seq) if self.spans else None
 
+    def is_due_by_age(self, retention: Retention, now_ns: int) -> bool:
+        """Return whether the oldest span is beyond the age limit."""
+        return bool(self.spans) and now_ns > _expiry_ns(self.spans[0].last_ns, retention)
+
     def expire(self, retention: Retention, now_ns: int, *, keeps_latest: bool = False) -> bool:
         """Raise the floor above the spans that are beyond the retention. Return whether there were any.
 
@@ -337,7 +341,7 @@ class RouteUsage(msgspec.Struct):
             if keeps_latest and oldest.entry_seq > max(self.compacted.seq, self.replaced_seq):
                 break
             has_enough = retention.events is not None and self.events - oldest.events >= retention.events
-            if not has_enough and now_ns <= _expiry_ns(oldest.last_ns, retention):
+            if not has_enough and not self.is_due_by_age(retention, now_ns):
                 if self.limited_bytes <= retention.size_bytes:
                     break
                 self.evicted = oldest.last_ns, retention.size_bytes
