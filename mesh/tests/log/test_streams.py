@@ -18,6 +18,7 @@ from meshfold.testing import CommandFailed, SimulatedMesh
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_testing.broker.store import Stream
 
 pytestmark = pytest.mark.slow
@@ -135,6 +136,21 @@ async def test_later_rules_cannot_split_a_consumer_and_take_waiting_readers_alon
     await publish(truck, LITRES, [2])
     await mesh.advance("15s")
     assert (await office.history(BILLS)).values == [20]
+
+
+async def test_a_waiting_reader_that_a_degraded_cluster_does_not_list_follows_new_rules(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    monkeypatch.setattr(StoreStream, "can_pull", False)
+    monkeypatch.setattr(StoreStream, "consumers", lambda *_: asyncio.sleep(0, set[str]()))
+    truck, office = await mesh.start("truck", "office")
+    seen: list[int] = []
+    office.on(FLEET, name="litres")(lambda litres: seen.append(litres))
+    await mesh.advance("10s")
+    await mesh.apply(RULES)
+    await publish(truck, LITRES, [2])
+    await mesh.until(lambda: seen == [2])
 
 
 async def test_a_route_moves_only_after_a_purge_and_its_unused_stream_is_deleted(

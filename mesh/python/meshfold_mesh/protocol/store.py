@@ -490,6 +490,9 @@ class FollowResponse(Record, frozen=True):
     #: The last message that the stream's leader had for it, or 0. A cluster may have placed it on a replica
     #: that lags, so the reader has not caught up before this message.
     end_seq: Count = 0
+    #: True if new rules can still move its routes to another stream, and the voters could not delete it then,
+    #: because a degraded cluster does not list it. While it delivers nothing, the reader replaces it
+    is_temporary: bool = False
 
 
 class ProofQuery(Record, frozen=True):

@@ -78,6 +78,8 @@ FLEET_S: Final = 1.0
 COLLECT_S: Final = 0.1
 #: Seconds without a message or a heartbeat after which the reader's lag is unknown.
 UNHEARD_S: Final = 2.5
+#: Seconds after which a temporary consumer is replaced. See `FollowResponse.is_temporary`.
+TEMPORARY_S: Final = 30.0
 #: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time,
 #: messages left.
 _REPLY: Final = re.compile(
@@ -281,6 +283,7 @@ class EntryReader:
         self._subjects: set[str] = set()
         self._subjects_since = self._loop.time()
         self._collects_until = 0.0
+        self._renew_at = 0.0
         #: The response to a ping that was sent during the current silence.
         self._pong: asyncio.Future[bool] | None = None
         self._heard_at = self._loop.time()
@@ -432,6 +435,7 @@ class EntryReader:
     def _use(self, consumer: _Consumer) -> None:
         self._consumer = consumer
         self.following = consumer.following
+        self._renew_at = self._loop.time() + TEMPORARY_S
         if self.following.is_bypassed:
             self._heard_at = self._loop.time()
         self._silent = 0
@@ -560,6 +564,10 @@ class EntryReader:
             await self.close()
             if not consumer.delivered:
                 await asyncio.sleep(RETRY_S)
+            return
+        if self.following.is_temporary and not consumer.delivered and self._loop.time() >= self._renew_at:
+            self._renew_at = self._loop.time() + TEMPORARY_S
+            consumer.finish()
             return
         self._arrived.clear()
         if consumer.puller is None:

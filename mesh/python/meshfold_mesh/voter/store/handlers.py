@@ -423,6 +423,7 @@ class StoreHandlers:
         return msgspec.structs.replace(
             created,
             routes=states,
+            is_temporary=not states and not stream.can_pull,
             writers=writers[-WRITERS_TOLD_MAX:],
             supersessions=self._supersessions.of(addresses),
         )
