@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from mesh.tests.support.recount import miscounts
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_core.concurrency.tasks import all_of, first_of
 from testing.tests.life.actions.table import Action
@@ -129,6 +130,7 @@ async def _play(plan: Plan, plant: Plant) -> None:
         if repetition >= REPETITIONS and not growing(plant.history.sizes["quiet seconds"]):
             break
     await plant.recover()
+    plant.history.miscounts += miscounts(plant.mesh, plant.voters)
     await query_the_store(plant)
     await plant.consumers.audit(is_idle=True)
 

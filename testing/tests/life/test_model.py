@@ -193,6 +193,7 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "commands disagree: table, dead": lambda history: audit(history, dead=1),
     "commands disagree: table, missed": lambda history: audit(history, missed=1),
     "commands disagree: table, stopped": lambda history: audit(history, running=False),
+    "miscounted: store": lambda history: history.miscounts.append("a lost entry is counted"),
     "wrong query result: store": lambda history: history.wrong_queries.append("why misses a reading"),
     "commands disagree: flow": lambda history: audit(history, pending=1),
     "not recorded: gw": lambda history: history.sensors.update(gw=Period(0, 90)),

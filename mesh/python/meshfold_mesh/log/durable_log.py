@@ -100,6 +100,7 @@ from meshfold_mesh.protocol.store import (
     TrimRequest,
     list_routes,
 )
+from meshfold_mesh.protocol.stored_rows import DURABLE_ROWS, StoredRowsQuery, StoredRowsResponse
 from meshfold_mesh.protocol.streams import alias_of
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rpc.requester import Requester
@@ -388,7 +389,7 @@ class DurableLog:
     ) -> tuple[int, bytes]:
         """Try once to store an entry with the given number of events. Return its number and digest.
 
-        :param rows: the rows of the outbox that are complete with this entry
+        :param rows: the rows of the outbox that this entry contains
         :param is_refill: see `Batch.is_refilled`
         :raises GrantDenied: if this node no longer owns the route
         :raises MeshfoldError: the same as for `JetStream.request` and `QuotaTracker.require`
@@ -679,6 +680,10 @@ class DurableLog:
     async def last_purge(self, address: Address) -> TombstoneResponse:
         """Return what was purged of this node's events. It raises the errors of `VoterClient.ask`."""
         return await self._voters.ask(DURABLE_TOMBSTONE, TombstoneQuery(address.text))
+
+    async def stored_rows(self, address: Address, outbox: int) -> StoredRowsResponse:
+        """Return which rows of an outbox the stream has. It raises the errors of `VoterClient.ask`."""
+        return await self._voters.ask(DURABLE_ROWS, StoredRowsQuery(address.text, outbox.to_bytes(8)))
 
     async def first_offset_for(self, site: str, route: Route[Any]) -> ReaderOffset:
         """Return an offset that counts as missed what has expired since the rules send a route to a site.

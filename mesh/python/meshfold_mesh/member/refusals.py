@@ -45,6 +45,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_offset",
         "durable_trim",
         "durable_tombstone",
+        "durable_rows",
         "durable_progress",
         "durable_chunk",
         "durable_pull",

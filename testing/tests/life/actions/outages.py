@@ -51,3 +51,16 @@ async def power_cut(plant: Plant, dice: Random) -> None:
             await a_moment(plant, dice)
             for name in host:
                 mesh.launch(name)
+
+
+async def broker_loses_its_end(plant: Plant, dice: Random) -> None:
+    """Only the server loses power, so the voters have counted what it loses. It may happen twice in a row."""
+    mesh = plant.mesh
+    async with plant.claim(BROKER):
+        for _ in range(dice.choice((1, 1, 2))):
+            await mesh.advance(dice.uniform(1, LONG_S))
+            with plant.trouble("power cut", halts=(BROKER,)):
+                plant.history.store_damaged_at.append(mesh.elapsed_s)
+                mesh.cut_power(BROKER, unsynced=dice.choice((1, 3, LONG_S)))
+                await a_moment(plant, dice)
+                mesh.launch(BROKER)

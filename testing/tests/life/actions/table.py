@@ -86,6 +86,7 @@ _TABLE: Final = (
     Action(outages.gateway_restarts_offline, 3, needs_one_of=AT_GATEWAY),
     Action(outages.line_pc_restarts_offline, needs=(FILE,)),
     Action(outages.power_cut, 5),
+    Action(outages.broker_loses_its_end, 2),
     # Consumers of any kind
     Action(consumers.consumer_raises, 14, needs_one_of=consumers.FAILING),
     Action(consumers.window_function_raises, 2, needs=(SUMMARIES,)),

@@ -15,6 +15,8 @@ def check_audits(history: History) -> Iterator[Violation]:
         yield from disagreements(history, audit)
     for detail in history.wrong_queries:
         yield Violation("wrong query result", "store", detail)
+    for detail in history.miscounts:
+        yield Violation("miscounted", "store", detail)
 
 
 def disagreements(history: History, audit: Audit) -> Iterator[Violation]:

@@ -396,6 +396,8 @@ class History:
     #: by handler
     sales: dict[str, Sales] = field(default_factory=dict[str, Sales])
     wrong_queries: list[str] = field(default_factory=list[str])
+    #: how the ledger differs from the messages of the broker
+    miscounts: list[str] = field(default_factory=list[str])
     audits: list[Audit] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
     #: by consumer

@@ -325,6 +325,15 @@ class Outbox:
         self.receipts.extend(receipts)
         self._drop_recent()
 
+    def keep_receipts(self, last_row: int) -> None:
+        """Remove the receipts of all entries with a later row, or a part of one. The caller notifies."""
+        receipts = self.receipts
+        while receipts:
+            previous = receipts[-2].number if len(receipts) > 1 else self.confirmed
+            if previous < receipts[-1].number <= last_row:
+                break
+            receipts.pop()
+
     def confirm_written(self) -> None:
         """Confirm the rows on disk, which is all that those of a local route need."""
         self.confirmed = self.written

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final
 
+from msgspec import structs
+
 from meshfold_core.errors import (
-    FrameRejected,
     GrantDenied,
     MeshfoldError,
     StoreDamaged,
@@ -28,10 +31,10 @@ from meshfold_mesh.log.disk.resealer import key_is_late
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, EntryRows, events_in, fill_entries, pack, unpack
-from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.writing.announcements import Announcements
 from meshfold_mesh.log.writing.indexer import RouteIndexer
 from meshfold_mesh.protocol.store import DeclareResponse
+from meshfold_mesh.protocol.stored_rows import StoredRowsResponse
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("OutboxSender",)
@@ -46,9 +49,8 @@ REFUSED_S: Final = 1.0
 UNSAVED_S: Final = 2.0
 #: Seconds between the queries about an entry that the voters have not reported as attested.
 OVERDUE_S: Final = 90.0
-#: A refill compares the entries from this long before the oldest row.
-#: With a clock that is further off, some are stored twice.
-CLOCK_SLACK_MS: Final = 3_600_000
+#: Seconds between two attempts to refill while the voters count the stream, if new rows need not wait.
+RECOUNT_S: Final = 30.0
 
 
 def _entries(rows: list[Row], before: list[bytes], after: list[bytes]) -> list[tuple[bytes, int]]:
@@ -59,10 +61,11 @@ def _entries(rows: list[Row], before: list[bytes], after: list[bytes]) -> list[t
     return [(pack(frames), events_in(frames)) for frames in entries]
 
 
-def _range_of(rows: list[Row]) -> EntryRows:
-    """Return the range of rows. A refill omits rows inside it only if the stream has them."""
+def _range_of(rows: list[Row], outbox: int, last_part: int) -> EntryRows:
+    """Return the range of consecutive rows, for the first of their entries."""
     events = sum(row.events for row in rows)
-    return EntryRows(rows[0].number, rows[-1].number, events, rows[0].at_ms, rows[-1].at_ms)
+    first = rows[0]
+    return EntryRows(first.number, rows[-1].number, events, first.at_ms, rows[-1].at_ms, outbox, 0, last_part)
 
 
 class OutboxSender:
@@ -88,6 +91,8 @@ class OutboxSender:
         self._route = route
         self._writer = writer
         self._outbox = outbox
+        name_hash = hashlib.sha256(outbox.rows.name.encode()).digest()
+        self._outbox_id = 0 if outbox.rows.is_shared else int.from_bytes(name_hash[:8])
         self._declare = declare
         self._evict = evict
         self._indexer = indexer
@@ -123,6 +128,7 @@ class OutboxSender:
         #: whether reports were dropped for that reason
         self.is_purged = False
         #: by the clock of the event loop
+        self._refill_at = 0.0
         self._prove_at = 0.0
         self._overdue_at: float | None = None
 
@@ -216,19 +222,17 @@ class OutboxSender:
             ):
                 raise
             declared = None
-        self._unconfirmed |= may_lack_entries
         self._refill_until = max(self._refill_until, self._stored)
         if declared is not None:
             await self._check_restore(declared)
             self._key_epochs = declared.key_epochs
             self._policy_epoch = declared.policy_epoch
         if declared and outbox.declared and declared.generation != outbox.declared.generation:
-            self._damaged = self._unconfirmed = True
-            # A run that has crashed may not have saved how far it had sent.
-            self._refill_until = max(self._refill_until, outbox.last_at_start)
-            await self._refill(declared)
+            generation = declared.generation
+            declared = await self._enter_generation(declared)
+            may_lack_entries &= declared.generation != generation
         # Do this even without a response, so that no new row overtakes one that was lost or rejected.
-        if self._unconfirmed:
+        if self._unconfirmed or may_lack_entries:
             outbox.receipts.clear()
         outbox.declared = declared or outbox.declared
         self._verified = outages
@@ -331,8 +335,11 @@ class OutboxSender:
 
         async def store() -> list[tuple[int, bytes]]:
             send = partial(self._log.store, self._route, is_refill=rows[-1].number <= self._refill_until)
-            parts = [await send(*entry, declared) for entry in entries[:-1]]
-            return [*parts, await send(*entries[-1], declared, rows=_range_of(rows))]
+            labelled = _range_of(rows, self._outbox_id, len(entries) - 1)
+            return [
+                await send(*entry, declared, rows=labelled._replace(part=part) if part else labelled)
+                for part, entry in enumerate(entries)
+            ]
 
         # The index has to cover the gaps of a restore.
         indexed = [rows[0]._replace(events=0, frames=pack(before)), *rows] if before else rows
@@ -362,58 +369,77 @@ class OutboxSender:
         by_number = {row.number: row for row in resealed}
         return [by_number.get(row.number, row) for row in rows]
 
-    async def _refill(self, declared: DeclareResponse) -> None:
-        """Store the confirmed rows that the stream does not have. They then need an attestation again."""
+    async def _enter_generation(self, declared: DeclareResponse) -> DeclareResponse:
+        """Refill a new generation of the stream. Return the declaration with which to continue."""
+        outbox = self._outbox
+        assert outbox.declared is not None
+        self._damaged = True
+        # A run that has crashed may not have saved how far it had sent.
+        self._refill_until = max(self._refill_until, outbox.last_at_start)
+        while True:
+            stream = await self._log.stored_rows(self._route.addr, self._outbox_id)
+            if stream.generation != declared.generation:
+                raise StoreDamaged("the broker has lost data again", path="jetstream")
+            if stream.is_counted:
+                await self._refill(declared, stream)
+                return declared
+            if not stream.has_lost_end and declared.stream == outbox.declared.stream:
+                # Later rows have already overtaken the lost ones, so waiting would keep no order.
+                self._refill_at = asyncio.get_running_loop().time() + RECOUNT_S
+                return structs.replace(declared, generation=outbox.declared.generation)
+            self.error = StoreUnavailable(
+                "the broker has lost data, and the voters are still counting what is left",
+                path="jetstream",
+                because="unsure",
+            )
+            await asyncio.sleep(RETRY_S)
+
+    async def _refill(self, declared: DeclareResponse, stream: StoredRowsResponse) -> None:
+        """Store the confirmed rows that the stream does not have. They then need an attestation again.
+
+        Unconfirmed rows lose their receipts from the first lost row on, so that `_send` repeats them.
+        """
         outbox = self._outbox
         self._log.require_only_copy()
         self._require_current_key()
-        after = 0
         await outbox.until(lambda: outbox.written >= outbox.confirmed)
         # A full disk must not keep the broker from being refilled.
         with contextlib.suppress(StoreUnavailable):
             await self._evict()
-        missing = await self._missing()
-        if missing:
-            await self._announce(max(outbox.confirmed, outbox.last_batch), declared, is_refill=True)
-        first = None
+        after = 0
         receipts: list[BrokerReceipt] = []
-        while missing and (rows := await self._next_rows(after, outbox.confirmed)):
-            lost = [row for row in rows if not missing.isdisjoint(map(hash, unpack(row.frames)))]
-            if lost:
-                first = first or lost[0].number
-                receipts += [
-                    BrokerReceipt(lost[0].number - 1, *row) for row in await self._store(lost, declared)
-                ]
-                self.refilled += sum(row.events for row in lost)
-            after = rows[-1].number
+        while lost := await self._next_lost(stream, after, outbox.confirmed):
+            if not receipts:
+                await self._announce(max(outbox.confirmed, outbox.last_batch), declared, is_refill=True)
+            receipts += [BrokerReceipt(lost[0].number - 1, *row) for row in await self._store(lost, declared)]
+            self.refilled += sum(row.events for row in lost)
+            after = lost[-1].number
         await self._end_backlog(outbox.confirmed, declared)
-        if first is not None:
+        if receipts:
             outbox.receipts.clear()
             outbox.receipts.extend((*receipts[:-1], receipts[-1]._replace(number=outbox.confirmed)))
-            outbox.confirmed = first - 1
+            outbox.confirmed = receipts[0].number
             self._unconfirmed = False
+            return
+        intact = max(outbox.confirmed, min(outbox.sent, outbox.written))
+        if lost := await self._next_lost(stream, outbox.confirmed, intact):
+            intact = lost[0].number - 1
+        outbox.keep_receipts(intact)
 
-    async def _missing(self) -> set[int]:
-        """Return the hashes of the confirmed frames that are not in the stream."""
-        outbox = self._outbox
-        missing = set[int]()
-        after = 0
-        oldest_ms = 0
-        while rows := await outbox.read(after, outbox.confirmed):
-            missing.update(hash(frame) for row in rows for frame in unpack(row.frames))
-            after = rows[-1].number
-            oldest_ms = oldest_ms or rows[0].at_ms
-        reader = self._log.entries(
-            [self._route], ReaderOffset(since_ns=max(0, oldest_ms - CLOCK_SLACK_MS) * 10**6)
-        )
-        try:
-            while missing and not reader.caught_up:
-                if (entry := await reader.poll()) is not None:
-                    with contextlib.suppress(FrameRejected):
-                        missing.difference_update(map(hash, unpack(entry.data)))
-        finally:
-            await reader.close()
-        return missing
+    async def _next_lost(self, stream: StoredRowsResponse, after: int, last: int) -> list[Row]:
+        """Return the next consecutive rows that the stream does not have, for one entry."""
+
+        def is_lost(row: Row) -> bool:
+            return not stream.has(row.number, row.at_ms)
+
+        while rows := await self._outbox.read(after, last):
+            if (first := next(filter(is_lost, rows), None)) is None:
+                after = rows[-1].number
+            elif lost := list(takewhile(is_lost, await self._next_rows(first.number - 1, last))):
+                return lost
+            else:
+                after = first.number  # It was evicted meanwhile.
+        return []
 
     async def confirm(self) -> None:
         """Look for attestations of the rows that were sent, and for a new generation.
@@ -434,7 +460,8 @@ class OutboxSender:
         stream = await self._log.watch.current(
             self._route.address, outbox.declared.generation, awaits_attestation=bool(outbox.receipts)
         )
-        if stream.generation != outbox.declared.generation or not self._answered:
+        may_refill = asyncio.get_running_loop().time() >= self._refill_at
+        if (stream.generation != outbox.declared.generation and may_refill) or not self._answered:
             self.verify_soon()
         await self._confirm_receipts(stream.attested_seq)
         outbox.notify()

@@ -46,6 +46,7 @@ RECORD_KINDS: Final = {
     "durable/superseded/": RecordKind(Payer.ACCOUNT, "the records of its rewinds"),
     "durable/command/": RecordKind(Payer.PARENT, "one for each task"),
     "durable/usage/": RecordKind(Payer.PARENT, "one for each durable route"),
+    "durable/earlier_usage/": RecordKind(Payer.PARENT, "one for each durable route"),
     "durable/purged/": RecordKind(Payer.ADMINISTRATOR, "one for each writer of a purged route; the newest"),
     "durable/quotas": RecordKind(Payer.ADMINISTRATOR, "one record"),
     "durable/revoked/": RecordKind(Payer.PARENT, "one for each revocation"),

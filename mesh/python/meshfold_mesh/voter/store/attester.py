@@ -71,7 +71,8 @@ class Attester:
         self.is_due = False
         #: for each round that the control log may not have counted: its first entry and its last attestation
         self._rounds: deque[tuple[int, int]] = deque(maxlen=DIGESTS_MAX)
-        self._last_stored_seq = 0
+        #: the number and digest of the last attestation
+        self.last_stored = head.attestation
         #: results of `last_signed`; only nodes that were given a ticket get here
         self._signed_before: dict[tuple[Address, bytes], int] = {}
 
@@ -126,7 +127,7 @@ class Attester:
         finally:
             while self._rounds and self._rounds[-1][0] >= first_seq:
                 self._rounds.pop()
-            self._rounds.append((first_seq, self._last_stored_seq))
+            self._rounds.append((first_seq, self.last_stored[0]))
 
     async def _sign_route(self, address: str, tags: list[bytes]) -> None:
         """Store one attestation at a time, because one that is overtaken on its route counts as a copy."""
@@ -167,7 +168,7 @@ class Attester:
             node_pub = (self._directory.lookup(tag) or Identity.parse(writer.identity)).node_pub
             record = Attestation.sign(me.keys, me.context.cluster, address, node_pub, entries)
             declared = self._declared(address.text, me.identity.tag)
-            seq, _ = await self._stream.jetstream.store(
+            stored = await self._stream.jetstream.store(
                 self._subjects.attestations(tag, address), record, 0, declared, CALL_S
             )
-            self._last_stored_seq = max(self._last_stored_seq, seq)
+            self.last_stored = max(self.last_stored, stored)

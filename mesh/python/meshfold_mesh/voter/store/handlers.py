@@ -87,6 +87,7 @@ from meshfold_mesh.protocol.store_check import (
     MirrorState,
 )
 from meshfold_mesh.protocol.stored_chunks import DURABLE_CHUNK, ChunkWriter, FetchChunk, chunk_id
+from meshfold_mesh.protocol.stored_rows import DURABLE_ROWS
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
@@ -216,6 +217,7 @@ class StoreHandlers:
         handlers.serve(DURABLE_CHECK, self.check)
         handlers.serve(DURABLE_TRIM, self.trim)
         handlers.serve(DURABLE_PURGE, self.purge)
+        handlers.serve(DURABLE_ROWS, self.losses.rows)
         handlers.serve(DURABLE_TOMBSTONE, self.tombstone)
         handlers.serve(DURABLE_STORE, self.store)
         self._groups = GroupMembers(

@@ -30,6 +30,7 @@ from meshfold_mesh.protocol.store import DeclareResponse, Quota, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.attester import Attester
 from meshfold_mesh.voter.store.counting_lag import SINGLE_WORK, CountingLag
+from meshfold_mesh.voter.store.earlier_usages import EarlierUsages
 from meshfold_mesh.voter.store.entry_sum import EntrySum
 from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
 from meshfold_mesh.voter.store.held_entries import HeldEntries, ResumePoint
@@ -98,6 +99,7 @@ class Ledger:
         self.counted = self.signed = head.counted
         #: up to here, all foreign messages are removed as well
         self._settled = ResumePoint(head.counted, head.after_ms)
+        self._earlier = EarlierUsages(me.clock, catalog, head, self.routes)
         self._times = StoreTimes(head.after_ms)
         self._owners = OwnershipHistory(
             me.clock, trust.directory, trust.book, trust.starts, catalog, revocations
@@ -470,6 +472,7 @@ class Ledger:
         await self.trim(address, end_seq)
         await self.purger.purge(address)
         await self._catalog.put_tombstones(address, tombstones)
+        self._earlier.forget(address)
         await self._catalog.remove(address)
         del self.routes[address]
         self._usages.forget(address)
@@ -480,7 +483,10 @@ class Ledger:
         await self._usages.save()
         counted, after_ms = self._settled
         if counted != self.head.counted or abs(after_ms - self.head.after_ms) >= IDLE_HEAD_MS:
-            self.head = structs.replace(self.head, counted=counted, after_ms=after_ms)
+            self.head = structs.replace(
+                self.head, counted=counted, after_ms=after_ms, attestation=self.attester.last_stored
+            )
+        self.head = await self._earlier.save_if_due(self.head)
         await self._catalog.put_head(self.head)
 
     async def lacks(self, address: str, seq: int, digest: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""Reports the events that the store has lost, and lets an administrator accept their loss."""
+"""Reports what the store has lost to `status` and to writers, and lets an administrator accept the loss."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from meshfold_core.errors import StoreUnavailable, WiringError
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.problem import ROUTES_LISTED_MAX, Problem, ProblemKind
 from meshfold_mesh.protocol.purge import PurgeResponse
+from meshfold_mesh.protocol.stored_rows import StoredRowsQuery, StoredRowsResponse
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_mesh.voter.store.usage import RouteUsage
@@ -88,6 +89,24 @@ class StoreLosses:
             await own.monitor.check()
             if not await own.monitor.wait_until_counted():
                 raise _still_counting()
+
+    async def rows(self, sender: Identity, query: StoredRowsQuery) -> StoredRowsResponse:
+        """Handle `durable_rows`."""
+        address = Address.parse(query.route).text
+        monitor = self._streams.of(address).monitor
+        ledger = await monitor.ledger()
+        if not await monitor.wait_until_counted():
+            return StoredRowsResponse(ledger.head.generation, False, ledger.head.has_lost_end)
+        async with monitor.checked(address) as ledger:
+            head = ledger.head
+            if not ledger.has_counted.is_set() or address not in ledger.routes:
+                raise _still_counting()
+            usage = ledger.usage(address)
+            outbox = sender.tag, int.from_bytes(query.outbox)
+            ranges = usage.stored.of(*outbox), usage.recorded.missing_rows(*outbox)
+            # The writer relies on these rows, so any later leader must notice their loss.
+            await ledger.save_usage(address)
+        return StoredRowsResponse(head.generation, True, head.has_lost_end, *ranges)
 
     async def accept(self, route: Address | None) -> PurgeResponse:
         """Stop reporting the events that a route, its matches or all routes lack now. This removes nothing.

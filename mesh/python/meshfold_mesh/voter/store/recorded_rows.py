@@ -18,6 +18,7 @@ import msgspec
 from meshfold_mesh.log.entry import EntryRows
 from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_mesh.protocol.stored_rows import RowRange
 
 __all__ = ("RecordedRows",)
 
@@ -98,6 +99,22 @@ class _Group(msgspec.Struct, array_like=True):
             self.missing = missing
             self.missing_events = max(0, self.missing_events - rows.events_of(found_rows)) if missing else 0
             self.accepted = difference(self.accepted, [(rows.first, rows.last)])
+
+    def restore(self, earlier: _Group) -> None:
+        """Record that the stream has the entries of a group in an earlier version of the record."""
+        rows = earlier.rows
+        if earlier.first_ns < self.first_ns or earlier.last_ns > self.last_ns:
+            return
+        missing = difference(self.missing, difference([(rows.first, rows.last)], earlier.missing))
+        if missing == self.missing:
+            return
+        if missing and missing[0][0] > self.missing[0][0]:
+            self.missing_since_ms = earlier.missing_since_ms if earlier.missing else rows.last_ms
+        self.first_seq = self.first_seq or earlier.first_seq
+        self.last_seq = max(self.last_seq, earlier.last_seq)
+        self.missing = missing
+        found_events = rows.events - earlier.missing_events
+        self.missing_events = max(0, self.missing_events - found_events) if missing else 0
 
     def absorb(self, later: _Group) -> None:
         """Add the rows of the next group."""
@@ -186,14 +203,34 @@ class RecordedRows(msgspec.Struct, array_like=True):
         """Return whether any rows were first stored up to a time, by the broker's clock."""
         return any(group.first_ns <= time_ns for group in self._groups())
 
-    def begin_generation(self) -> None:
-        """Mark all rows as missing."""
-        for group in self._groups():
-            group.first_seq = group.last_seq = 0
-            group.missing = [(group.rows.first, group.rows.last)]
-            group.missing_events = group.rows.events
-            group.missing_since_ms = group.rows.first_ms
-            group.missing_until_ns = group.events_ns
+    def missing_rows(self, writer: bytes, outbox: int) -> list[RowRange]:
+        """Return the missing rows of an outbox, even accepted ones."""
+        return [
+            RowRange(first, last, group.rows.first_ms, group.rows.last_ms)
+            for group in self.writers.get(writer, ())
+            if group.rows.outbox == outbox
+            for first, last in group.missing
+        ]
+
+    def begin_generation(self, intact: RecordedRows | None = None, within: SeqRange = (0, 0)) -> None:
+        """Mark all rows as missing, except those of the entries that are not counted again.
+
+        :param intact: this record as it was after those entries
+        :param within: their numbers
+        """
+        for writer, groups in self.writers.items():
+            for group in groups:
+                if 0 < group.last_seq <= within[1]:
+                    continue
+                group.first_seq = group.last_seq = 0
+                group.missing = [(group.rows.first, group.rows.last)]
+                group.missing_events = group.rows.events
+                group.missing_since_ms = group.rows.first_ms
+                group.missing_until_ns = group.events_ns
+                for earlier in intact.writers.get(writer, ()) if intact else ():
+                    if earlier.last_seq >= max(1, within[0]):
+                        group.restore(earlier)
+                group.shorten(self._holes_max)
 
     def accept(self) -> None:
         """Stop reporting the rows that are missing now. If they return, their next loss is reported."""

@@ -5,6 +5,7 @@
 | `head`, `head/ALIAS` | the default stream or another one, and how far it was counted |
 | `route/ADDRESS` | the declaration of a live or durable route, and its fencing token |
 | `usage/ADDRESS` | what the route has in the stream |
+| `earlier_usage/ADDRESS` | an older copy of that. See `EarlierUsages` |
 | `writer/ADDRESS/TAG` | a node that declared it |
 | `groups/ADDRESS/TAG` | the producer groups that such a node has joined |
 | `superseded/ADDRESS/ACCOUNT` | see `SupersessionRecords` |
@@ -17,13 +18,14 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property, reduce
 from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_mesh.base.address_index import AddressIndex
@@ -46,18 +48,22 @@ from meshfold_security import Grant, Identity, PolicyRecord
 from meshfold_security.grant_store import Policy
 
 __all__ = (
+    "AT_ONCE",
     "GROUPS_RECORD",
     "LIVE",
     "PREFIX",
     "ROUTE_RECORD",
     "TASK_RECORD",
+    "USAGE_RECORD",
     "WRITER_RECORD",
     "GroupMembership",
     "GroupsRecord",
+    "LedgerCheckpoint",
     "RouteRecord",
     "StoreCatalog",
     "StreamHead",
     "TaskRecord",
+    "decode_usage",
     "generation_version",
     "is_compacted",
     "store_version",
@@ -70,7 +76,9 @@ PREFIX: Final = "durable/"
 #: The `delivery` of a route that is not stored.
 LIVE: Final = "live"
 WRITER_RECORD: Final = Codec("control.writer", Writer)
-_USAGE: Final = Codec("control.route_usage", RouteUsage)
+USAGE_RECORD: Final = Codec("control.route_usage", RouteUsage)
+#: Usages that are saved at once.
+AT_ONCE: Final = 64
 #: Beyond this number, the oldest tombstones are removed.
 TOMBSTONES_MAX: Final = 16_384
 _TOMBSTONE: Final = Codec("control.tombstone", Tombstone)
@@ -79,6 +87,18 @@ _QUOTAS: Final = Codec("control.quotas", dict[str, int])
 _SIGNER: Final = Codec("control.signer", bytes)
 _REVOKED_MS: Final = Codec("control.revocation_time", int)
 _DESCRIPTOR: Final = Codec("control.schema_descriptor", dict[str, object], "json")
+
+
+class LedgerCheckpoint(NamedTuple):
+    """A position from which counting can resume. The fields are those of `StreamHead`."""
+
+    counted: StreamOffset = StreamOffset()
+    attestation: tuple[int, bytes] = (0, b"")
+
+    @property
+    def last_seq(self) -> int:
+        """The last message that the stream must still have for that."""
+        return max(self.counted.seq, self.attestation[0])
 
 
 class StreamHead(msgspec.Struct, frozen=True):
@@ -93,6 +113,17 @@ class StreamHead(msgspec.Struct, frozen=True):
     after_ms: int = 0
     #: earlier generations have removed the foreign messages up to this time, by the broker's clock
     cleaned_ns: int = 0
+    #: number and digest of the last attestation that the counted entries need. It may be after `counted`
+    attestation: tuple[int, bytes] = (0, b"")
+    #: see `EarlierUsages`
+    earlier: LedgerCheckpoint = LedgerCheckpoint()
+    #: whether the loss that began this generation included the newest messages
+    has_lost_end: bool = False
+
+    @property
+    def checkpoint(self) -> LedgerCheckpoint:
+        """Where counting resumes with the saved usages."""
+        return LedgerCheckpoint(self.counted, self.attestation)
 
     @property
     def alias(self) -> str:
@@ -217,6 +248,16 @@ def generation_version(log: RaftLog) -> int:
     limits = (log.state.values.get(PREFIX + key) for key in ("quotas", "capacity"))
     generations = sum(zlib.crc32(_HEAD.decode(head.value).generation.encode()) for head in heads)
     return generations + sum(record.version for record in limits if record is not None)
+
+
+def decode_usage(value: bytes | None, generation: str) -> RouteUsage:
+    """Return the usage that a generation has according to a record, or without one."""
+    usage = RouteUsage(generation) if value is None else USAGE_RECORD.decode(value)
+    return usage if usage.generation == generation else usage.continued_in(generation)
+
+
+def _usage_key(address: str, *, is_earlier: bool) -> str:
+    return f"earlier_usage/{address}" if is_earlier else f"usage/{address}"
 
 
 def store_version(log: RaftLog) -> int:
@@ -406,8 +447,13 @@ class StoreCatalog:
 
     def usage(self, address: str, generation: str) -> RouteUsage:
         """The usage of a route as it was saved last."""
-        usage = self._get(f"usage/{address}", _USAGE) or RouteUsage(generation)
-        return usage if usage.generation == generation else usage.continued_in(generation)
+        return decode_usage(self.encoded_usages([address]).get(address), generation)
+
+    def encoded_usages(self, addresses: Iterable[str], *, is_earlier: bool = False) -> dict[str, bytes]:
+        """The saved usages of routes or their older copies, by address."""
+        values = self._log.state.values
+        keys = ((address, PREFIX + _usage_key(address, is_earlier=is_earlier)) for address in addresses)
+        return {address: values[key].value for address, key in keys if key in values}
 
     def writer(self, address: str, tag: bytes) -> Writer | None:
         """A writer of a route."""
@@ -433,6 +479,11 @@ class StoreCatalog:
     def tombstone(self, address: str, tag: bytes) -> Tombstone | None:
         """What the last purge of a route has removed of a writer."""
         return self._get(f"purged/{address}/{tag.hex()}", _TOMBSTONE)
+
+    def last_removal_seq(self, generation: str) -> int:
+        """Where the stream ended when a route was last removed in a generation, or 0."""
+        tombstones = self._all("purged/", _TOMBSTONE).values()
+        return max((tombstone.end_seq_in(generation) for tombstone in tombstones), default=0)
 
     def groups(self, address: str, tag: bytes) -> GroupsRecord | None:
         """The producer groups of a writer, if it has joined any."""
@@ -538,7 +589,13 @@ class StoreCatalog:
 
     async def put_usage(self, address: str, usage: RouteUsage) -> None:
         """Save the usage of a route."""
-        await self._put(f"usage/{address}", _USAGE.encode(usage))
+        await self._put(f"usage/{address}", USAGE_RECORD.encode(usage))
+
+    async def put_encoded_usages(self, usages: Mapping[str, bytes], *, is_earlier: bool = False) -> None:
+        """Save usages or their older copies, by address."""
+        records = [(_usage_key(address, is_earlier=is_earlier), value) for address, value in usages.items()]
+        for start in range(0, len(records), AT_ONCE):
+            await all_of(self._put(*record) for record in records[start : start + AT_ONCE])
 
     async def put_writer(self, address: str, tag: bytes, writer: Writer) -> None:
         """Save a writer of a route."""
@@ -588,6 +645,7 @@ class StoreCatalog:
             *groups,
             *of_task,
             *(key.removeprefix(PREFIX) for key in rewinds),
+            f"earlier_usage/{address}",
             f"usage/{address}",
             f"route/{address}",
         ):

@@ -1,7 +1,7 @@
 """While this voter leads, reads the headers of all new messages into a ledger, and checks the stream.
 
-If the broker has lost data, a new generation begins: the stream is counted again, and the writers refill it.
-`RecordedRows` determines what is still missing.
+If the broker has lost data, a new generation begins: the stream is counted again from where `LedgerRecovery`
+finds it intact, and the writers refill it. `RecordedRows` determines what is still missing.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from meshfold_mesh.protocol.streams import new_generation
 from meshfold_mesh.voter.store.leader_balancer import LeaderBalancer
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.quotas import Quotas
+from meshfold_mesh.voter.store.recovery import LedgerRecovery
 from meshfold_mesh.voter.store.retirements import RetirementWriter
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.round_limiter import RoundLimiter
@@ -175,10 +176,11 @@ class StreamMonitor:
                     ledger = self._open(head, term)
             if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
                 self._ledger = None
-                if ledger is not None:
-                    ledger.purger.stop()
-                    await ledger.save_usages()
-                ledger = self._open(await self._begin(name, head), term)
+                recovery = None
+                if ledger is not None and head is not None:
+                    recovery = LedgerRecovery(self._catalog, self._stream, ledger, head)
+                    await recovery.close_ledger()
+                ledger = self._open(await self._begin(name, head, recovery), term)
             self._ledger = ledger
             self._opened.set()
             yield ledger
@@ -238,17 +240,20 @@ class StreamMonitor:
             term=term,
         )
 
-    async def _begin(self, name: str | None, last: StreamHead | None) -> StreamHead:
+    async def _begin(
+        self, name: str | None, last: StreamHead | None, recovery: LedgerRecovery | None
+    ) -> StreamHead:
         """Begin a generation."""
         name = name or await self._balancer.create(self._stream)
         head = StreamHead(name, new_generation(self._stream.alias))
-        if last is not None:
+        if last is None or recovery is None:
+            await self._catalog.put_head(head)
+        else:
             cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._me.clock.now_ms() * 10**6)
             head = structs.replace(
                 head, losses=last.losses + 1, after_ms=last.after_ms, cleaned_ns=cleaned_ns
             )
-        await self._catalog.put_head(head)
-        if last is not None:
+            head = await recovery.begin(head)
             what = "the broker has lost stored events; `meshfold status` shows those that are not refilled"
             _log.warning("%s: %s", self._me.name, what)
             self._diagnostics.audit.record(self._me.name, "store", name, False, what)

@@ -16,6 +16,7 @@ from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.store import ExpiredWriter, IndexPart, Retention, StreamOffset
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
+from meshfold_mesh.voter.store.stored_rows import StoredRows
 
 __all__ = ("RouteUsage", "StoredStatement")
 
@@ -89,6 +90,7 @@ class RouteUsage(msgspec.Struct):
     schemas: dict[bytes, int] = {}
     #: the next generation begins with it
     recorded: RecordedRows = msgspec.field(default_factory=RecordedRows)
+    stored: StoredRows = msgspec.field(default_factory=StoredRows)
     #: the last entry with events. Later ones have only progress reports or snapshots
     last_events: StreamOffset = StreamOffset()
     #: the entries with events before and after the last run of entries without any
@@ -128,19 +130,45 @@ class RouteUsage(msgspec.Struct):
         """Whether this generation has had fewer events than `expected_events`."""
         return self.expected_events > 0 and self.expired_events + self.events < self.expected_events
 
-    def continued_in(self, generation: str) -> RouteUsage:
-        """Return the usage with which a later generation begins. This one must not be used afterwards."""
-        self.recorded.begin_generation()
+    @property
+    def highest_seq(self) -> int:
+        """The last message on which this usage relies. A trim can be ahead of the counted ones."""
+        return max(self.last_seq, self.floor_seq, self.compacted.seq, self.replaced_seq)
+
+    def continued_in(self, generation: str, intact: RouteUsage | None = None) -> RouteUsage:
+        """Return the usage with which a later generation begins. The old ones must not be used afterwards.
+
+        :param intact: this usage or an earlier version, if the stream still has all its messages. The result
+            is then as if the new generation had counted them
+        """
+        intact = intact or RouteUsage(generation)
+        self.recorded.begin_generation(intact.recorded, (intact.floor_seq, intact.last_seq))
+        coarse_seq = max((span.last_seq for span in self.spans if span.coarse), default=0)
+        for span in intact.spans:
+            span.coarse |= span.last_seq <= coarse_seq
         # The writers store their events again, with the schemas that those have.
-        schemas = {tag: 1 for tag, seq in self.schemas.items() if seq >= self.floor_seq}
-        return RouteUsage(
-            generation,
+        schemas = {
+            tag: max(1, intact.floor_seq, intact.schemas.get(tag, 0))
+            for usage in (intact, self)
+            for tag, seq in usage.schemas.items()
+            if seq >= usage.floor_seq
+        }
+        expired_writers = {tag: last for tag, last in self.last_entries.items() if tag not in self.extents}
+        return msgspec.structs.replace(
+            intact,
+            generation=generation,
+            expired_seq=0,
+            expired_events=0,
+            expired_before_link={},
+            expired_run=None,
+            statement=None,
             mark=self.mark,
             schemas=schemas,
             recorded=self.recorded,
+            stored=StoredRows(intact.stored.writers, self.stored.reused_ms),
             appenders=self.appenders,
             snapshot_epochs=self.snapshot_epochs,
-            last_entries={tag: last for tag, last in self.last_entries.items() if tag not in self.extents},
+            last_entries=intact.last_entries | expired_writers,
             retired={tag: (retired_ms, 0) for tag, (retired_ms, _) in self.retired.items()},
             expired_ns=self.expired_ns,
             events_ns=self.events_ns,
@@ -213,6 +241,9 @@ class RouteUsage(msgspec.Struct):
 
     def record_rows(self, writer: bytes, rows: EntryRows, *, is_latest: bool) -> None:
         """Record the rows of the entry that was counted last."""
+        self.stored.add(writer, rows, self.newest.seq)
+        if rows.part != rows.last_part:
+            return
         self.recorded.add(writer, rows, self.newest, span_seq=self._span_seq)
         if is_latest:
             self.recorded.keep_newest()
@@ -220,6 +251,9 @@ class RouteUsage(msgspec.Struct):
     def expire_rows(self, retention: Retention, now_ns: int) -> bool:
         """Forget the recorded rows that no outbox has to keep any more. Return whether there were any."""
         before_ns = 0 if retention.age_s is None else now_ns - int(retention.age_s * 1e9)
+        for writer in [tag for tag in self.stored.reused_ms if tag not in self.recorded.writers]:
+            if writer not in self.stored.writers:
+                del self.stored.reused_ms[writer]
         return self.recorded.expire(before_ns, retention.events)
 
     def known_extents(self) -> dict[bytes, list[SeqRange]]:
@@ -376,6 +410,7 @@ class RouteUsage(msgspec.Struct):
         if span.events:
             self.expired_ns = max(self.expired_ns, span.last_ns)
         self.expired_seq = max(self.expired_seq, span.entry_seq)
+        self.stored.remove_below(self.floor_seq)
         removed = [(0, span.last_seq)]
         self.extents = {
             writer: kept for writer, ranges in self.extents.items() if (kept := difference(ranges, removed))
