@@ -231,7 +231,7 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
     ) -> None:
         check(importer, asked, checked)
         losses.append(
-            importer._journal.totals.refills + (importer._channel.cursor != checked.generation.encode())
+            importer._journal.totals.refills + (importer._channel.cursor.decode() not in checked.streams)
         )
 
     def stored(refills: int) -> bool:

@@ -111,7 +111,8 @@ async def test_a_restore_replaces_only_the_stream_that_was_lost(
         await has_counts(hub, stored=0, lost=20)
         assert await store_command(mesh, "restore", file, "--yes") == 0
         assert "still has the stream default" in capsys.readouterr().err
-        assert [len(await hub.history(route)) for route in (COUNTS, BLOBS)] == [20, 2]
+        assert len(await hub.history(COUNTS)) == 20
+        assert len(await hub.history(BLOBS)) == 2
 
 
 class StallingFile(io.BytesIO):
