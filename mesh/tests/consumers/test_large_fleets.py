@@ -170,12 +170,18 @@ async def test_a_checkpoint_has_only_the_devices_that_have_changed(
 ) -> None:
     mesh = simulated_mesh
     plant, centre = await mesh.start("plant", "centre")
-    add_up(centre, failover=failover)
+
+    @centre.pipeline("both", failover=failover)
+    def both(graph: mf.Graph) -> None:
+        graph.pipe(LITRES).window(width="1h", aggregate=mf.sum_()).into(TOTALS)
+        # Each copy is released by a checkpoint.
+        graph.pipe(LITRES).into(mf.route("centre/flow/copies", int, retention="30d"))
+
     centre.on(LITRES, name="handler", failover=failover)(abs)
     centre.sink("sink", NullSink(), of=LITRES, failover=failover)
     fleet = Fleet(plant, 20)
     await fleet.publish(range(200))
-    await mesh.advance(100)
+    await mesh.advance(20)
     sizes: list[int] = []
     apply = ChangelogState.apply
 
@@ -186,6 +192,7 @@ async def test_a_checkpoint_has_only_the_devices_that_have_changed(
     monkeypatch.setattr(ChangelogState, "apply", measure)
     for device in range(12):
         await fleet.publish([device])
-        await mesh.advance(10)
+        await mesh.advance(2)
     # An offset has about 30 kB. Each of the three consumers may compact its increments once.
-    assert len(sizes) > 24 and sorted(sizes)[-4] < 3000
+    assert len(sizes) >= 36
+    assert sorted(sizes)[-4] < 3000
