@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 
 __all__ = ("OffsetTable", "TableVersion", "changed_keys", "keys_by_prefix", "version_of")
 
-K = TypeVar("K", bytes, str)
+K = TypeVar("K", bound=bytes | str)
 V = TypeVar("V")
 
 #: The journal is discarded when it is this much longer than four times the table.
@@ -39,7 +39,7 @@ class OffsetTable(dict[K, V]):
         self._journal: list[K] | None = None
         self._copied_from: TableVersion | None = None
         #: the results of `index`, by their length
-        self._indexes: dict[int, dict[K, dict[K, None]]] = {}
+        self._indexes: dict[int, dict[Any, dict[K, None]]] = {}
 
     def _record(self, key: K) -> None:
         if (journal := self._journal) is not None:
@@ -94,7 +94,7 @@ class OffsetTable(dict[K, V]):
         for key, value in dict[Any, V](*entries, **named).items():
             self[key] = value
 
-    def __ior__(self, entries: Any) -> Self:
+    def __ior__(self, entries: Any) -> Self:  # type: ignore[override, misc]  # as in the stubs of dict
         self.update(entries)
         return self
 
