@@ -5,7 +5,7 @@ that it receives heartbeats from. The median decides which clock is wrong. Witho
 clock counts as correct.
 
 A node whose heartbeats are rejected because of their timestamps is also queried, since either its clock or
-the local one is wrong. An idle node is queried less often while the timestamps of its heartbeats agree.
+the local one is wrong. Queries are less frequent while the timestamps of the heartbeats agree.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class ClockCheck:
         self._suspected = asyncio.Event()
         #: suspects whose clocks do differ from ours, by tag
         self._differing: dict[bytes, _Differing] = {}
-        #: the last offsets of idle nodes, by tag, with the monotonic time in ms
+        #: the last offsets that may be reused, by tag, with the monotonic time in ms
         self._recent: dict[bytes, tuple[int, int]] = {}
         responder.serve(CLOCK, self.answer)
 
@@ -160,12 +160,13 @@ class ClockCheck:
             self._suspects.pop(tag, None)
 
     async def _recent_offset(self, other: Identity) -> int | None:
-        """An idle node is not queried each time, as long as the clocks agree."""
+        """Reuse the last offset as long as the clocks agree. A voter does so only for idle nodes."""
         if other.tag in self._recent and self._directory.alive(other.tag):
             return self._recent[other.tag][0]
         offset_ms = await self._offset(other)
         last = self._directory.last(other.tag)
-        if last and last.idle and offset_ms is not None and abs(offset_ms) < WARN_MS:
+        is_observed = last is not None and (last.idle or not self._votes)
+        if is_observed and offset_ms is not None and abs(offset_ms) < WARN_MS:
             self._recent[other.tag] = offset_ms, self._clock.mono_ms()
         return offset_ms
 
