@@ -332,8 +332,10 @@ def _parse_headers(block: bytes) -> dict[str, str]:
     first, *lines = block.decode().split("\r\n")
     if not first.startswith(_VERSION) or len(lines) < 2:
         raise ValueError("malformed header block")
-    fields = (line.partition(":") for line in lines if line)
-    headers = {key.strip(): value.strip() for key, _, value in fields}
+    headers: dict[str, str] = {}
+    for line in filter(None, lines):
+        key, _, value = line.partition(":")
+        headers[key.strip()] = value.strip()
     status, _, description = first.removeprefix(_VERSION).strip().partition(" ")
     if status:
         headers["Status"] = status
