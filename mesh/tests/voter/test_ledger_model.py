@@ -567,6 +567,7 @@ class Traffic(Model):
     def entry(self, rows: dict[str, int] | None = None, **changes: Any) -> StreamMessage:
         first = self.rows[self.address] + 1
         own = EntryRows(first, first + self.random.randrange(2), 3, self.now_ms, self.now_ms + 1)
+        own = own._replace(outbox=7 if self.address == OTHER else 0)
         own = own._replace(**{name: getattr(own, name) + more for name, more in (rows or {}).items()})
         self.rows[self.address] = own.last
         label = {"rows": None if self.address == MIRROR else own, **self.labels[self.address], **changes}

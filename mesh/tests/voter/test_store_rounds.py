@@ -38,12 +38,16 @@ async def publish_for(mesh: SimulatedMesh, node: mf.Node, seconds: int, *routes:
 
 
 @pytest.mark.slow
-async def test_growing_and_expiring_routes_are_saved_twice_a_minute(simulated_mesh: SimulatedMesh) -> None:
+async def test_growing_and_expiring_routes_are_saved_twice_a_minute(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The burst of a new voter can last for minutes. `RoundLimiter` has its own test.
+    monkeypatch.setattr(round_limiter, "BURST", 1)
     mesh = simulated_mesh
     by_age = mf.route("edge/meter/volts", int, retention="32s")
     by_count = mf.route("edge/meter/amps", int, retention="7d", retention_events=16)
     edge = await mesh.start("edge")
-    await publish_for(mesh, edge, 60, WATTS, by_age, by_count)
+    await publish_for(mesh, edge, 36, WATTS, by_age, by_count)
     with calls_of(RaftLog, "put") as put:
         await publish_for(mesh, edge, 120, WATTS, by_age, by_count)
     for route in (WATTS, by_age, by_count):
