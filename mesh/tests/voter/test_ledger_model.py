@@ -693,3 +693,10 @@ async def test_expiry_waits_for_the_next_save_unless_a_writer_is_near_its_quota(
         assert real.usage(PLAIN).entries == entries
     assert traffic.catalog.usage(PLAIN, real.head.generation).floor_seq == real.counted.seq
     assert not real.quotas.nodes_near_quota()
+
+
+async def test_the_first_entry_of_a_writer_may_be_a_part_of_a_row() -> None:
+    traffic = Traffic(0)
+    await traffic.open()
+    await traffic.real.count([traffic.entry({"last_part": 1}), traffic.entry()])
+    assert traffic.real.usage(PLAIN).entries == 2

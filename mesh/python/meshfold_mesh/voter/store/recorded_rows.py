@@ -275,7 +275,8 @@ class RecordedRows(msgspec.Struct, array_like=True):
 
         Return None if these do not end a group that can be extended.
         """
-        groups = self.writers[writer]
+        if not (groups := self.writers.get(writer)):
+            return None
         last = groups[-1]
         is_end = (last.rows.last, last.rows.last_ms) == (rows.last, rows.last_ms)
         if not is_end or last.missing or last.first_seq <= span_seq:
