@@ -224,3 +224,30 @@ async def test_a_voter_that_is_killed_between_the_writes_of_a_recovery_counts_no
         mesh.kill("hub")
     await mesh.start("hub")
     await check_store(mesh, WATTS, range(11))
+
+
+async def test_latest_values_return_if_their_snapshot_is_lost_after_the_trim(
+    simulated_mesh: SimulatedMesh, counting: Counting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The floor of the route is then beyond the end of the stream, whose numbers are used again."""
+    monkeypatch.setattr(earlier_usages, "INTERVAL_MS", 70_000)
+    mesh = simulated_mesh
+    limits = mf.route("meter/power/limits", bytes, latest=True)
+    meter = await start_meter(mesh)
+    await meter.publish(limits, b"old", key="a", until="broker")
+    await mesh.advance(150)
+    since_s = mesh.elapsed_s
+    for _ in range(8):
+        await meter.publish(limits, mesh.random.randbytes(9000), key="b", until="broker")
+    last_seq = stored_messages(mesh)[limits.address][-1].seq
+    await mesh.until(lambda: stored_messages(mesh)[limits.address][0].seq > last_seq)
+    counting.numbers.clear()
+    await lose_end(mesh, mesh.elapsed_s - since_s)
+    await meter.publish(limits, b"new", key="b", until="broker")
+    await check_store(mesh, WATTS, range(10))
+    assert min(counting.numbers) > 10
+    reader = await mesh.start("reader")
+    assert {key: event.value for key, event in (await reader.latest(limits)).items()} == {
+        "a": b"old",
+        "b": b"new",
+    }
