@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 from unittest.mock import patch
 
-from hypothesis import given, note, settings
+from hypothesis import example, given, note, settings
 from hypothesis import strategies as st
 from msgspec import structs, to_builtins
 
@@ -658,6 +658,7 @@ class Traffic(Model):
 
 @settings(max_examples=12)
 @given(st.integers(0))
+@example(114)  # Rows that follow a reuse of their numbers.
 def test_any_batches_and_sums_give_the_same_ledger_as_single_entries(seed: int) -> None:
     with patch.object(EntrySum, "can_add", lambda *_: False):
         single = asyncio.run(Traffic(seed).states(lambda: 1))

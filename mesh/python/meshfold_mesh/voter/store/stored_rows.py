@@ -99,6 +99,16 @@ class StoredRows(msgspec.Struct, array_like=True):
         ranges.append(_StoredRange(rows, seq))
         self._limit(writer)
 
+    def ends_with(self, writer: bytes, rows: EntryRows) -> bool:
+        """Return whether the rows that follow these only extend their range, and reuse no number."""
+        ends = [
+            (known.last, known.last_ms)
+            for known, _ in self.writers.get(writer, ())
+            if known.outbox == rows.outbox and (known.last >= rows.last or known.last_ms > rows.last_ms)
+        ]
+        is_after_reuse = all(last_ms < rows.last_ms for _, last_ms in self.reused_ms.get(writer, ()))
+        return is_after_reuse and ends == [(rows.last, rows.last_ms)]
+
     @property
     def _share(self) -> int:
         return min(WRITER_RANGES_MAX, RANGES_MAX // len(self.writers))

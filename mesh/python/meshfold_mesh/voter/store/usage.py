@@ -236,7 +236,9 @@ class RouteUsage(msgspec.Struct):
         return self.spans[-2].last_seq if len(self.spans) > 1 else self.floor_seq - 1
 
     def row_step_ms(self, writer: bytes, rows: EntryRows) -> int | None:
-        """See `RecordedRows.step_ms`."""
+        """See `RecordedRows.step_ms`. It is also None unless `StoredRows.ends_with` them."""
+        if not self.stored.ends_with(writer, rows):
+            return None
         return self.recorded.step_ms(writer, rows, span_seq=self._span_seq)
 
     def record_rows(self, writer: bytes, rows: EntryRows, *, is_latest: bool) -> None:
