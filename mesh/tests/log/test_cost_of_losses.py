@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.recount import is_entry, miscounts, stored_messages
+from mesh.tests.support.store_faults import disk_of
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.voter.store import earlier_usages
@@ -104,6 +106,28 @@ async def test_a_device_transfers_only_what_the_broker_has_lost(
     await mesh.advance(50)
     assert (mesh.network_bytes(truck) - before) // 100_000 == (loss != "of another device")
     await check_store(mesh, TRACES, traces)
+
+
+async def test_a_lost_label_that_is_replayed_with_another_body_does_not_prevent_the_refill(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    """Another writer of the route can do that, and the voters do not read the bodies."""
+    mesh = simulated_mesh
+    meter = await mesh.start("meter")
+    for number in range(6):
+        await mesh.advance(1)
+        await meter.publish(WATTS, number, until="broker")
+    await mesh.until(lambda: not meter.share(WATTS).counters["unconfirmed"])
+    lost = list(filter(is_entry, stored_messages(mesh)[WATTS.address]))[3:]
+    mesh.kill("broker")
+    (stream,) = disk_of(mesh).streams.values()
+    stream.truncate(lost[0].time_ns)
+    for entry in lost:
+        forged = entry._replace(seq=stream.last_seq + 1, time_ns=time.time_ns(), data=bytes(len(entry.data)))
+        stream.append(forged, None)
+    await mesh.restart("broker")
+    await mesh.advance(60)
+    assert (await (await mesh.start("office")).history(WATTS)).values == list(range(6))
 
 
 async def test_a_large_event_is_refilled_if_one_of_its_entries_is_lost(simulated_mesh: SimulatedMesh) -> None:

@@ -44,7 +44,8 @@ class EntrySum:
         #: the last entry
         self._message = message
         self._label = label
-        self._room_bytes, self._room_events, self._end_ns = usage.room(retention)
+        self._room_bytes, self._room_events, end_ns = usage.room(retention)
+        self._end_ns = min(end_ns, usage.replayed_after_ns(label.writer))
         self._row_step_ms = None if label.rows is None else usage.row_step_ms(label.writer, label.rows)
 
     def can_add(self, message: StreamMessage, label: EntryLabel, size_bytes: int) -> bool:

@@ -76,6 +76,8 @@ class RouteUsage(msgspec.Struct):
     expired_before_link: dict[str, int] = {}
     #: (run, number) of the last label, by class of subject + writer
     labels: dict[bytes, tuple[int, int]] = {}
+    #: by writer: (run, number, time of storage) of the last entry that earlier generations have counted
+    earlier_labels: dict[bytes, tuple[int, int, int]] = {}
     #: see `RouteState.mark`; the next generation begins with it
     mark: int = 0
     #: `size_bytes` by the name of the writer. Removed bytes are taken from all in proportion,
@@ -154,8 +156,14 @@ class RouteUsage(msgspec.Struct):
             if seq >= usage.floor_seq
         }
         expired_writers = {tag: last for tag, last in self.last_entries.items() if tag not in self.extents}
+        labels = {
+            tag: max((*label, last.time_ns), self.earlier_labels.get(tag, (0, 0, 0)))
+            for tag, last in self.last_entries.items()
+            if (label := self.labels.get(b"s" + tag))
+        }
         return msgspec.structs.replace(
             intact,
+            earlier_labels=self.earlier_labels | labels,
             generation=generation,
             expired_seq=0,
             expired_events=0,
@@ -241,9 +249,17 @@ class RouteUsage(msgspec.Struct):
             return None
         return self.recorded.step_ms(writer, rows, span_seq=self._span_seq)
 
+    def replayed_after_ns(self, writer: bytes) -> float:
+        """Return after which time an entry with a writer's current label cannot be the original one."""
+        earlier = self.earlier_labels.get(writer)
+        is_old = earlier is not None and self.labels.get(b"s" + writer, (0, 0)) <= earlier[:2]
+        return earlier[2] if earlier and is_old else math.inf
+
     def record_rows(self, writer: bytes, rows: EntryRows, *, is_latest: bool) -> None:
         """Record the rows of the entry that was counted last."""
-        self.stored.add(writer, rows, self.newest.seq)
+        # Another writer could replay a lost label with a false body, to prevent the refill.
+        if self.newest.time_ns <= self.replayed_after_ns(writer):
+            self.stored.add(writer, rows, self.newest.seq)
         if rows.part != rows.last_part:
             return
         self.recorded.add(writer, rows, self.newest, span_seq=self._span_seq)
