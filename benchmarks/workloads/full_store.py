@@ -4,7 +4,8 @@ The fleet has a stream of its own. At first that also has a table, so the entrie
 as they do if the results share their stream. Then the table is removed.
 
 A thousand nodes do not fit on a small machine, so one node writes all routes, without an outbox. The entries
-have valid labels and random contents, which neither the broker nor the voter reads.
+have valid labels and random contents, which neither the broker nor the voter reads. The benchmark sets the
+time by which entries expire, so that the store is equally full on a machine of any speed.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.voter.store import scrubber
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.usage import PARTS
 
 __all__ = ("measure",)
 
@@ -58,15 +60,13 @@ def _instances(kind: type[T]) -> list[T]:
 class Fleet(Member):
     """Writes the routes of all devices, the table and the results."""
 
-    async def open(self, devices: int) -> None:
+    async def open(self, devices: int, age_s: float) -> None:
         self.routes = [mf.route(f"plant/m-{n}/readings", Reading, retention="7d") for n in range(devices)]
         self.row = 0
         shared = self.node.share(TABLE)
         await self.node.publish(TABLE, 900.0, until="broker", timeout=WAIT_S)
         await shared.close()
         (self.log,) = _instances(DurableLog)
-
-    async def retain(self, age_s: float) -> None:
         self.declared = [
             await self.log.declare(route, "at_least_once", Retention(age_s)) for route in self.routes
         ]
@@ -94,6 +94,14 @@ class Voter(Member):
         (self.log,) = _instances(RaftLog)
         (self.ledger,) = (ledger for ledger in _instances(Ledger) if TABLE.address in ledger.routes)
         self.stream = next(stream for stream in _instances(StoreStream) if stream.alias == "fleet")
+        self.now_ns = 0
+        usages = vars(self.ledger)["_usages"]
+        expire = usages.expire
+
+        async def expire_at_set_time(addresses: set[str], now_ns: int) -> None:
+            await expire(addresses, now_ns and self.now_ns)
+
+        usages.expire = expire_at_set_time
 
     async def stored(self) -> tuple[int, int, int]:
         """Return the messages and the bytes in the stream, and how many messages were removed."""
@@ -105,12 +113,18 @@ class Voter(Member):
         while self.ledger.signed.seq < last_seq:  # noqa: ASYNC110 - counting has no event
             await asyncio.sleep(POLL_S)
 
-    async def await_expiry(self, count: int) -> int:
-        """Wait until at least so many further messages were removed. Return their number."""
+    async def expire_span(self) -> int:
+        """Let the oldest span of each device expire. Return how many messages were removed."""
         *_, before = await self.stored()
-        while (removed := (await self.stored())[2] - before) < count:  # noqa: ASYNC110 - see above
+        address = next(address for address in self.ledger.routes if address != TABLE.address)
+        age_ns = int((self.ledger.routes[address].retention.age_s or 0) * 1e9)
+        usage = self.ledger.usage(address)
+        oldest = usage.spans[0]
+        self.now_ns = oldest.last_ns + age_ns + age_ns // PARTS
+        pending = vars(self.ledger.purger)["_floors"]
+        while pending or usage.subjects_below(oldest.last_seq + 1):  # noqa: ASYNC110 - nor has expiry
             await asyncio.sleep(POLL_S)
-        return removed
+        return (await self.stored())[2] - before
 
     def records(self) -> int:
         return max(saved.version for saved in self.log.state.values.values())
@@ -130,18 +144,18 @@ class Operator(Member):
         await self.node.admin.query(DURABLE_PURGE, PurgeRequest(TABLE.address), timeout=WAIT_S)
 
 
-def _expiry_us(bench: Bench, voter: Role, label: str, count: int) -> float:
-    """Return the broker's CPU time for each expired message."""
-    voter.call("await_expiry", 1)
+def _expiry_us(bench: Bench, voter: Role, label: str, spans: int) -> float:
+    """Return the broker's CPU time for each expired message, including what it uses while idle."""
     sys.stderr.write(f"{label}: the stream has {voter.call('stored')[0]:,} messages\n")
     with bench.measuring(label) as usage:
-        removed: int = voter.call("await_expiry", count)
+        removed: int = sum(voter.call("expire_span") for _ in range(spans))
+    sys.stderr.write(f"{label}: {removed:,} have expired\n")
     return usage.processor_s["broker"] / removed * 1e6
 
 
 def measure(*, quick: bool) -> list[Comparison]:
     """Fill the store, let it expire in both ways, write while it expires, and scrub it."""
-    devices, rounds, steady_s = (20, 450, 5) if quick else (1000, 1000, 90)
+    devices, rounds, steady_s = (20, 64, 3) if quick else (1000, 1000, 90)
     backlog = rounds // 16
     with Bench() as bench:
         bench.mesh(voter=Voter)
@@ -149,10 +163,11 @@ def measure(*, quick: bool) -> list[Comparison]:
         operator = bench.member("operator", Operator)
         operator.call("apply")
         fleet = bench.member("plant", Fleet)
-        fleet.call("open", devices)
-        fleet.call("retain", rounds / FILL_HZ)
+        fleet.call("open", devices, rounds / FILL_HZ)
         voter.call("open")
-        sys.stderr.write(f"storing {devices * rounds:,} entries, which takes {rounds // FILL_HZ} s\n")
+        sys.stderr.write(
+            f"storing {devices * rounds:,} entries, which takes at least {rounds // FILL_HZ} s\n"
+        )
         fleet.call("send", backlog, FILL_HZ)
         voter.call("catch_up")
         with bench.paused("hub"), bench.measuring("store") as storing:
@@ -162,16 +177,20 @@ def measure(*, quick: bool) -> list[Comparison]:
         fleet.call("send", rounds - 2 * backlog, FILL_HZ)
         voter.call("catch_up")
 
-        exact_us = _expiry_us(bench, voter, "exact-subjects", devices * backlog // 2)
+        # The first span is shorter than the others.
+        voter.call("expire_span")
+        exact_us = _expiry_us(bench, voter, "exact-subjects", 1)
         operator.call("remove_table")
-        unfiltered_us = _expiry_us(bench, voter, "no-filter", devices * backlog * 2)
+        unfiltered_us = _expiry_us(bench, voter, "no-filter", 3)
 
         records = voter.call("records")
         with bench.measuring("steady") as steady:
-            fleet.call("send", steady_s, 1)
+            fleet.begin("send", steady_s, 1)
+            for _ in range(max(1, steady_s // 45)):
+                voter.call("expire_span")
+            fleet.result()
         records = voter.call("records") - records
 
-        fleet.call("retain", 86_400.0)
         with bench.measuring("scrub") as scrubbing:
             voter.call("scrub")
         _, stored_bytes, _ = voter.call("stored")
