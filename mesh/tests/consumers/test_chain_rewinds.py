@@ -309,7 +309,8 @@ async def test_the_command_warns_that_a_refill_has_reordered_a_join(simulated_me
         node.pipe(litres).lookup_join(prices, max).into(TOTALS, name="totals")
 
     async def warns(name: str) -> bool:
-        return "in another order" in (await mesh.command(f"consumer seek {name} --to first", check=False)).err
+        result = await mesh.command(f"consumer seek {name} --to first", check=False)
+        return "are tainted ORDER_POSSIBLY_OUT_OF_ORDER" in result.err
 
     truck, _ = await mesh.start("w3", ("w2", app(declare)))
     await truck.publish(prices, 2, until="broker")

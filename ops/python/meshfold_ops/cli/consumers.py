@@ -295,7 +295,8 @@ def _replay_warning(task: ListedTask, downstream: Downstream) -> str:
     if downstream.is_reordered:
         warnings.append(
             "the store has lost data, and refilled events are in another order,"
-            " so joins and triggers can give other results than before, without a taint"
+            " so joins and triggers can give other results than before; the results of refilled events"
+            " are tainted ORDER_POSSIBLY_OUT_OF_ORDER, but others can differ too"
         )
     return "; ".join(filter(None, warnings))
 
