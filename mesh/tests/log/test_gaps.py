@@ -32,6 +32,7 @@ pytestmark = pytest.mark.slow
 
 FLEET = mf.route("{truck}/tank/litres", int, retention="7d")
 COPIES = mf.route("shared/tank/copies", int, retention="7d")
+PRICES = mf.route("shared/tank/prices", int, retention="7d")
 SUMS = mf.route("shared/tank/sums", int, retention="7d")
 
 
@@ -309,6 +310,100 @@ async def test_a_new_consumer_finds_the_lost_events_that_no_outbox_has(
     await mesh.advance(5)
     assert await wait_for_sums(mesh, office, 1) == [7 if fate == "intact" else "tainted"]
     assert await wait_for_sums(mesh, office, 1, "truck-2") == [7]
+
+
+async def publish_and_lose(mesh: SimulatedMesh, name: str, r: mf.Route[int], value: int) -> None:
+    """Run a node for one event, and remove all entries of that run once the voters have counted them."""
+    (stream,) = disk_of(mesh).streams.values()
+    first_seq = stream.last_seq + 1
+    await (await mesh.start(name)).publish(r, value, until="broker")
+    await mesh.stop(name)
+    await mesh.advance(15)
+    for seq in range(first_seq, stream.last_seq + 1):
+        stream.remove(seq)
+
+
+@pytest.mark.parametrize(
+    ("fate", "options"),
+    [("accepted", {}), ("refilled", {"partitions": 2, "by": {FLEET: mf.device}}), ("read before", {})],
+)
+async def test_lookups_are_tainted_while_the_store_lacks_the_last_version_of_a_table(
+    simulated_mesh: SimulatedMesh, fate: str, options: dict[str, Any]
+) -> None:
+    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(FLEET).lookup_join(PRICES, max).into(SUMS, name="sums", **options)
+
+    async def look_up() -> list[int | str]:
+        await mesh.advance(10)
+        await truck.publish(FLEET.of("truck-1"), 1, until="broker")
+        await mesh.advance(10)
+        return await sums(truck)
+
+    mesh = simulated_mesh
+    mesh.allow_failures("lost")
+    _, truck, server = await mesh.start(office_app, "truck-1", "server")
+    await server.publish(PRICES, 2, until="broker")
+    assert await look_up() == [2]
+    await mesh.stop("server")
+    if fate != "read before":
+        await mesh.stop("office")
+    await publish_and_lose(mesh, "server", PRICES, 3)
+    await mesh.restart("office")
+    assert await look_up() == [2, 3 if fate == "read before" else "tainted"]
+    if fate == "refilled":
+        await mesh.start("server")
+        assert await look_up() == [2, "tainted", 3]
+    else:
+        await mesh.command("route purge --lost --yes")
+        await mesh.command("consumer seek sums --to first --yes")
+        await look_up()
+        assert await wait_for_sums(mesh, truck, 3) == [2, "tainted", "tainted"]
+
+
+async def test_the_accepted_loss_of_the_last_events_of_a_node_taints_a_shared_state(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("lost")
+    office, *trucks = await mesh.start("office", "truck-1", "truck-2")
+    for truck in trucks:
+        await truck.publish(FLEET.of(truck.name), 1, until="broker")
+    await mesh.advance(5)
+    await mesh.stop("truck-1")
+    await publish_and_lose(mesh, "truck-1", FLEET.of("truck-1"), 2)
+    await mesh.advance(40)
+    await mesh.command("route purge --lost --yes")
+    await trucks[1].publish(FLEET.of("truck-2"), 1, until="broker")
+    office.pipe(FLEET).key_by(lambda _: "all").scan(lambda total, litres: total + litres, 0).into(
+        SUMS, name="sums"
+    )
+    await mesh.advance(5)
+    assert await sums(office, None) == [1, 2, "tainted"]
+
+
+async def test_results_that_are_repeated_after_lost_checkpoints_are_tainted_until_a_rewind(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    async def publish(litres: int) -> list[tuple[int, bool]]:
+        await truck.publish(FLEET.of("truck-1"), litres, until="broker")
+        await mesh.advance(30)
+        return sorted(
+            (sum_.value, "DELIVERY_DUPLICATED" in sum_.taints) for sum_ in await truck.history(SUMS)
+        )
+
+    mesh = simulated_mesh
+    mesh.allow_failures("lost")
+    app = summing(FLEET, failover=True)
+    truck, _ = await mesh.start("truck-1", ("w1", app))
+    assert await publish(1) == [(1, False)]
+    mesh.kill("w1")
+    mesh.wipe_broker()
+    await mesh.start(("w2", app))
+    await mesh.advance(60)
+    await mesh.start("w1")
+    assert await publish(2) == [(1, False), (1, True), (2, False)]
+    await mesh.command("consumer seek sums --to first --yes")
+    assert await publish(3) == [(1, False), (2, False), (3, False)]
 
 
 async def test_a_full_outbox_and_queue_reject_events_and_lose_none(

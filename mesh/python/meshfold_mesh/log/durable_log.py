@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
@@ -581,6 +581,7 @@ class DurableLog:
         own: bool = True,
         progress: bool = False,
         in_home_order: bool = False,
+        ordered: Collection[Route[Any]] = (),
         counts_rejections: bool = True,
     ) -> LogReader:
         """Return a reader of the batches of up to 64 routes, which may have placeholders.
@@ -596,6 +597,8 @@ class DurableLog:
             producer. A report may be repeated, but not because it is both in an outbox and at the broker.
             See also `Batch.reader_reports`
         :param in_home_order: whether the routes of another site are read in the order in which it stored them
+        :param ordered: the routes that results use without waiting for them, such as tables. With
+            `progress`, the events that the store has lost of these are a gap until they are refilled
         :param counts_rejections: False if another reader is going to read the same frames
         """
         self.uses_shreddable_route |= any(map(self._rule.is_shreddable, routes))
@@ -612,6 +615,7 @@ class DurableLog:
             own=own,
             progress=progress,
             in_home_order=in_home_order,
+            ordered=ordered,
             counts_rejections=counts_rejections,
         )
         if offset is None or not own:
@@ -652,6 +656,7 @@ class DurableLog:
         own: bool = True,
         progress: bool = False,
         in_home_order: bool = False,
+        ordered: Collection[Route[Any]] = (),
         counts_rejections: bool = True,
     ) -> BrokerBatches:
         """Return a reader that verifies, decrypts and deduplicates entries. See `follow`."""
@@ -668,6 +673,7 @@ class DurableLog:
             reads_outboxes=own,
             progress=progress,
             in_home_order=in_home_order,
+            ordered=ordered,
         )
 
     async def state(self, route: Route[Any]) -> RouteState | None:

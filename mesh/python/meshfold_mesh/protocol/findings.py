@@ -257,9 +257,8 @@ def _of_task_losses(report: Report) -> Iterator[Problem]:
         task = f"{row.consumer}/{row.task}"
         if commits := counters["lost_commits"]:
             text = f"{name}: {task}: {commits} commits lost since the consumer was first declared"
-            yield Problem(
-                ProblemKind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning"
-            )
+            fix = "read the logs of the nodes that ran it, and check its outputs for duplicates"
+            yield Problem(ProblemKind.TASKS, name, task, text, fix, "warning")
         if "invalid" in row.recent_losses and (invalid := counters["invalid"]):
             text = f"{name}: {task}: invalid values skipped beyond their producers' budgets: {invalid}"
             fix = "they stay in the route: to read them with a corrected type, use `meshfold consumer seek`"

@@ -393,8 +393,9 @@ class LostRange(Record, frozen=True, array_like=True):
     writer: _Tag
     since_ns: Count
     until_ns: Count
-    #: `appended`: the writer has used `Node.append`. `abandoned`: it has continued from an earlier row
-    kind: Literal["published", "appended", "abandoned"]
+    #: `appended`: the writer has used `Node.append`. `abandoned`: it has continued from an earlier row.
+    #: `accepted`: they are its last events, and their loss is accepted
+    kind: Literal["published", "appended", "abandoned", "accepted"]
 
 
 class RouteStateResponse(Record, frozen=True):

@@ -134,8 +134,8 @@ class Partitioner:
         self._keyless: dict[str, Keyless] = {
             route.address: policy for route, policy in (keyless or {}).items()
         }
-        #: whether it has `TaskSpec.ordered_inputs`
-        self.needs_order = any(policy != "first" for policy in self._keyless.values())
+        #: see `TaskSpec.ordered_inputs`
+        self.ordered_inputs = [route for route, policy in (keyless or {}).items() if policy != "first"]
         policies: dict[Route[Any], Keyless] = {
             route: self._keyless_of(route) for route, key in keys.items() if key is None
         }

@@ -53,11 +53,17 @@ class LocalPartitions:
         self.samples = KeySamples(partitioner)
         self.commit_interval = CommitInterval()
         self._new_pool = partial(
-            ReaderPool, scope, log, inputs, self._split, progress=partitioner.reads_progress
+            ReaderPool,
+            scope,
+            log,
+            inputs,
+            self._split,
+            progress=partitioner.reads_progress,
+            ordered=partitioner.ordered_inputs,
         )
         self._shared_pool = self._new_pool()
         self._decoder = BatchDecoder(
-            log, inputs, refusals, cache_values=True, needs_order=partitioner.needs_order
+            log, inputs, refusals, cache_values=True, needs_order=bool(partitioner.ordered_inputs)
         )
         self._open: dict[int, PartitionReader] = {}
         #: the last saved offset of each partition that runs here

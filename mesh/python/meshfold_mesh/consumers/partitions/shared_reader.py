@@ -83,6 +83,7 @@ class ReaderPool:
 
     :param split: decodes and splits a batch
     :param progress: whether progress reports are batches, too
+    :param ordered: see `DurableLog.follow`
     """
 
     def __init__(
@@ -93,8 +94,10 @@ class ReaderPool:
         split: Callable[[Batch, StreamOffset], Awaitable[SplitBatch]],
         *,
         progress: bool = False,
+        ordered: Sequence[Route[Any]] = (),
     ) -> None:
         self.progress = progress
+        self.ordered = ordered
         self.scope = scope
         self.log = log
         self.inputs = inputs
@@ -130,7 +133,7 @@ class SharedReader:
         self._pool = pool
         self._now = pool.scope.loop.time
         self.log_reader = pool.log.follow(
-            pool.inputs, offset, own=False, progress=pool.progress, in_home_order=True
+            pool.inputs, offset, own=False, progress=pool.progress, in_home_order=True, ordered=pool.ordered
         )
         self.seeker = seeker
         self.members: list[ReaderMember] = []

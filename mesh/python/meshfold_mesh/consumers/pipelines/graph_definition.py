@@ -174,7 +174,7 @@ class GraphDefinition(TaskDefinition):
         """Have a task with other keys rewind, up to the offset of the old tasks."""
         old = [TaskHeader.of(self._spec, saved, 0) for saved in new.previous]
         # The task's own progress was about other keys, so it is replaced by that of all old tasks.
-        head.marks = ResultMarks()
+        head.marks = ResultMarks(repeated_ns=max(other.marks.repeated_ns for other in (head, *old)))
         head.missing = MissingInput()
         head.has_offset = new.offset is not None
         head.rewind = None
@@ -213,6 +213,7 @@ class GraphDefinition(TaskDefinition):
                 own=checkpoints.is_local,
                 progress=spec.reads_progress,
                 in_home_order=True,
+                ordered=spec.ordered_inputs,
             )
             return UnpartitionedInputs(context, graph, log_reader, seeker)
         reader = context.partitions.open(int(self.name.task), checkpoints.state.parts, offset, seeker)
@@ -279,13 +280,15 @@ class GraphDefinition(TaskDefinition):
                 self._last_run = _EndedRun(numbers, steps.was_slow, error)
 
     def _head(self, context: RunContext, checkpoints: Checkpoints) -> TaskHeader:
-        head = TaskHeader.of(self._spec, checkpoints.state.parts, context.me.clock.physical.now()[0])
+        now_ns = context.me.clock.physical.now()[0]
+        head = TaskHeader.of(self._spec, checkpoints.state.parts, now_ns)
         if checkpoints.needs_new_incarnation:
             head.begin_incarnation()
         elif checkpoints.has_retired_runners:
             head.next_state_id = head.state_id
         if checkpoints.lost:
             head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
+            head.marks.repeated_ns = now_ns
         return head
 
     def _judge_probe(self, head: TaskHeader, checkpoints: Checkpoints) -> str:

@@ -1,4 +1,4 @@
-"""Decides by event time which results are tainted as recomputed."""
+"""Decides by event time which results are tainted as recomputed or as duplicated."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ class ResultMarks(msgspec.Struct, array_like=True):
     newest: dict[str, int] = {}
     #: Results up to this time are recomputed. A timer or an actor can emit them after the replay has ended.
     recomputed: dict[str, int] = {}
+    #: When the task has resumed after lost checkpoints, or 0. Those may have had any result up to this time.
+    repeated_ns: int = 0
 
     def add_inputs(self, events: Sequence[Event[Any]]) -> None:
         """Record new input events. Results from their time on may be new, even if the events are late."""
@@ -35,7 +37,10 @@ class ResultMarks(msgspec.Struct, array_like=True):
         self.newest[address] = max(time_ns, self.newest.get(address, time_ns))
 
     def tainted(self, output: OutputBatch) -> OutputBatch:
-        """Return a batch in which the recomputed results are tainted."""
+        """Return a batch in which the recomputed and the repeated results are tainted."""
+        if self.repeated_ns:
+            meta = taint_batch(output.meta, [Taint.DELIVERY_DUPLICATED], self.repeated_ns)
+            output = msgspec.structs.replace(output, meta=meta)
         if (until_ns := self.recomputed.get(output.address)) is None:
             return output
         return msgspec.structs.replace(

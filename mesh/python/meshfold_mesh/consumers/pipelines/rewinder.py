@@ -297,7 +297,7 @@ class Rewinder:
             for address, ns in marks.newest.items()
             if is_inexact or address in rewind.continued
         }
-        state.head.marks = ResultMarks(marks.newest, recomputed)
+        state.head.marks = ResultMarks(marks.newest, recomputed, marks.repeated_ns if rewind.is_silent else 0)
         state.rebuild.end_replay(rewind)
         state.task.restore_unchanged()
         state.head.rewind = None

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -87,6 +87,7 @@ class BrokerBatches:
         reads_outboxes: bool,
         progress: bool,
         in_home_order: bool,
+        ordered: Collection[Route[Any]],
     ) -> None:
         #: whether progress reports are returned. Otherwise they are passed without being verified
         self.progress = progress
@@ -116,7 +117,7 @@ class BrokerBatches:
         if in_home_order and may_need_order(routes):
             order = self._order = HomeOrder(routes, offset.partitions, holds_overtaking=progress)
             self.deduplicator.held_after = lambda: order.resume_after
-        self._lost = LostEntries(offset, routes, proofs)
+        self._lost = LostEntries(offset, routes, proofs, ordered)
         self._lasting = lasting
         self._given = routes
         self._routes = RouteFinder(routes)

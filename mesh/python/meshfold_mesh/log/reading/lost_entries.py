@@ -4,7 +4,9 @@ Only the voters know of these events:
 
 - the batches of `Node.append` and the HTTP API, which state no position;
 - those of a writer that the reader does not know, because the store has lost all its earlier entries;
-- those that a node has stored between its disk image and its restore, because it continues from the image.
+- those that a node has stored between its disk image and its restore, because it continues from the image;
+- the last ones of a writer, once their loss is accepted. Until then, windows wait for the writer;
+- those of a table or another ordered input, because no result waits for the next position there.
 
 Each gap is reported at the place of its entries in the stream.
 """
@@ -12,7 +14,7 @@ Each gap is reported at the place of its entries in the stream.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -42,9 +44,19 @@ _NO_GAPS: Final = ProducerState()
 
 
 class LostEntries:
-    """Those of one reader."""
+    """Those of one reader.
 
-    def __init__(self, offset: ReaderOffset, routes: Sequence[Route[Any]], proofs: Proofs) -> None:
+    :param ordered: see `DurableLog.follow`
+    """
+
+    def __init__(
+        self,
+        offset: ReaderOffset,
+        routes: Sequence[Route[Any]],
+        proofs: Proofs,
+        ordered: Collection[Route[Any]],
+    ) -> None:
+        self._ordered = {route.address for route in ordered}
         self._offset = offset
         self._routes = RouteFinder(routes)
         self._proofs = proofs
@@ -93,12 +105,17 @@ class LostEntries:
         for address, state in () if following.is_bypassed else following.routes.items():
             if (route := self._routes.get(address)) is None:
                 continue
-            if state.lacks_positions or state.is_incomplete:
+            # The query makes the voters check the stream, whose loss they may not have found yet.
+            if state.lacks_positions or state.is_incomplete or self._is_ordered(route):
                 self._unchecked.setdefault(self._routes.given(route), read_ns)
-                if not route.placeholders and (state.lacks_positions or route.addr.tag not in known_tags):
+                is_hidden = state.lacks_positions or not state.lost_events or self._is_ordered(route)
+                if not route.placeholders and (is_hidden or route.addr.tag not in known_tags):
                     self._suspects.append(route)
             if self._state(route).gaps:
                 self._unfilled[route.addr.tag] = 0
+
+    def _is_ordered(self, route: Route[Any]) -> bool:
+        return self._routes.given(route).address in self._ordered
 
     def _state(self, route: Route[Any]) -> ProducerState:
         return self._offset.producers.get(route.addr.tag + _PRODUCER, _NO_GAPS)
@@ -130,23 +147,36 @@ class LostEntries:
             ]
             partition = self._offset.partitions.get(self._routes.given(given).address)
             for lost in response.losses:
-                route = self._routes.get(lost.route)
+                if (route := self._routes.get(lost.route)) is None:
+                    continue
+                passed_ns = self._passed_ns(route, lost, read_ns)
                 if (
-                    route is not None
-                    and (partition is None or partition.has(route.addr))
+                    (partition is None or partition.has(route.addr))
                     and (lost.writer != self._own_tag or lost.kind == "abandoned")
-                    and lost.until_ns > read_ns
+                    and lost.until_ns > passed_ns
                     and all(gap.until_ns != lost.until_ns for gap in self._state(route).gaps)
                 ):
-                    since_ns = max(lost.since_ns, read_ns - CLOCK_SKEW_NS)
+                    since_ns = max(lost.since_ns, passed_ns - CLOCK_SKEW_NS)
                     self._ahead.append((route, replace(lost, since_ns=since_ns)))
             self._ahead.sort(key=lambda item: -item[1].since_ns)
+
+    def _passed_ns(self, route: Route[Any], lost: LostRange, read_ns: int) -> int:
+        """Return the time of storage up to which the reader does not lack the events of a range."""
+        known = self._producers_of(route, lost.writer).values()
+        if not (known and lost.kind == "published" and self._is_ordered(route)):
+            return read_ns
+        # It may have read newer entries of other writers before the voters have found the loss.
+        return min(read_ns, max(self._offset.since_ns or 0, *(state.stored_ns for state in known)))
 
     async def report_before(self, entry: StreamMessage | None) -> Batch | None:
         """Return the next report before an entry, or before the end of the stream. It is safe to cancel."""
         while self._ahead and (entry is None or entry.time_ns > self._ahead[-1][1].since_ns):
             route, lost = self._ahead.pop()
-            if lost.kind != "published" or not self._producers_of(route, lost.writer):
+            if (
+                lost.kind != "published"
+                or self._is_ordered(route)
+                or not self._producers_of(route, lost.writer)
+            ):
                 gap = UnfilledGap(lost.since_ns // 10**6 << 16, "lost", lost.until_ns, ((lost.writer, 0),))
                 self._unfilled[route.addr.tag] = 0
                 return self._report(route, gap, is_filled=False, has_origins=lost.kind != "appended")
@@ -174,14 +204,14 @@ class LostEntries:
             await asyncio.sleep(REFILL_PAUSE_S)
         return None
 
-    def _producers_of(self, route: Route[Any], writer: bytes) -> list[bytes]:
+    def _producers_of(self, route: Route[Any], writer: bytes) -> dict[bytes, ProducerState]:
         """Return the known producers whose frames a node may have stored."""
         tag = route.addr.tag
-        return [
-            name[8:]
+        return {
+            name[8:]: state
             for name, state in self._offset.producers_of(tag).items()
             if state.hlc and state.writer in (writer, b"")
-        ]
+        }
 
     def _report(
         self, route: Route[Any], gap: UnfilledGap, *, is_filled: bool, has_origins: bool = False

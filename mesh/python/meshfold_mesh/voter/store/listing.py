@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from msgspec import structs
@@ -60,6 +60,19 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         compacted=usage.compacted,
         replaced_seq=max(usage.compacted.seq, usage.replaced_seq, usage.floor_seq - 1),
     )
+
+
+def _lost_ranges(address: str, usage: RouteUsage, writer: bytes) -> Iterator[LostRange]:
+    for since_ns, until_ns, is_abandoned in usage.recorded.lost_times(writer):
+        lost = address, writer, since_ns, until_ns
+        if writer in usage.appenders:
+            yield LostRange(*lost, "appended")
+        elif is_abandoned:
+            yield LostRange(*lost, "abandoned")
+        else:
+            yield LostRange(
+                *lost, "accepted" if usage.recorded.is_accepted_end(writer, until_ns) else "published"
+            )
 
 
 class StoredRoutes:
@@ -123,16 +136,10 @@ class StoredRoutes:
             return RouteStateResponse(self.state(address.text))
         texts = sorted(filter(self._catalog.route, self._catalog.index.matching(address.pattern)))
         lost = [
-            LostRange(
-                text,
-                writer,
-                since_ns,
-                until_ns,
-                "appended" if writer in usage.appenders else "abandoned" if is_abandoned else "published",
-            )
+            own
             for text, usage in zip(texts, map(self._usage, texts), strict=True)
             for writer in usage.recorded.writers
-            for since_ns, until_ns, is_abandoned in usage.recorded.lost_times(writer)
+            for own in _lost_ranges(text, usage, writer)
         ]
         if address.placeholders and len(lost) > LOST_RANGES_MAX:
             return RouteStateResponse(None, has_more_losses=True)

@@ -187,6 +187,15 @@ class RecordedRows(msgspec.Struct, array_like=True):
                 until_ns = max(group.missing_until_ns for group in lost)
                 yield max(0, min(lost[0].missing_since_ms * 10**6, until_ns) - STAMP_NS), until_ns, kind
 
+    def is_accepted_end(self, writer: bytes, until_ns: int) -> bool:
+        """Return whether the range of `lost_times` with this end is accepted, and no row follows it."""
+        for group in reversed(self.writers[writer]):
+            if not group.missing or group.missing[-1][1] < group.rows.last or group.lost_events:
+                break
+            if group.missing_until_ns == until_ns:
+                return True
+        return False
+
     @property
     def lacks_abandoned_rows(self) -> bool:
         """Whether any of `lost_times` are abandoned."""
