@@ -11,7 +11,8 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.models import CountingStore, Model, Steps, check_model
 from meshfold_core.errors import StoreUnavailable
-from meshfold_mesh.log.disk.local_rows import DELAYED_MS, LocalRows
+from meshfold_mesh.log.disk.delayed_rows import DELAYS_MAX, PRECISION_MS, DelayedRows
+from meshfold_mesh.log.disk.local_rows import TRANSFER_MS, LocalRows
 from meshfold_mesh.log.disk.local_store import OutboxTotals
 from meshfold_mesh.log.disk.resealer import ROW_EPOCHS
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -59,7 +60,9 @@ class RowsModel(Model):
         #: by row number
         self.routes: dict[int, mf.Route[Any]] = {}
         self.route = VERSIONS[0]
-        self.epoch = self.last = self.evicted = self.evicted_ms = self.delayed_ms = 0
+        self.epoch = self.last = self.evicted = self.evicted_ms = 0
+        #: by the time of writing
+        self.sent_ms: dict[int, int] = {}
         #: by key epochs and schema id: the last row that was added while it was in use
         self.used: dict[bytes, int] = {}
         await self.open()
@@ -109,7 +112,7 @@ class RowsModel(Model):
 
     async def add(self) -> None:
         self.last += 1
-        self.now_ms += self.chance.choice([0, DELAYED_MS])
+        self.now_ms += self.chance.choice([0, TRANSFER_MS])
         self.epoch += self.maybe(0.2)
         self.route = self.routes[self.last] = self.chance.choice(VERSIONS) if self.maybe(0.3) else self.route
         self.used[self.route.schema.id] = self.last
@@ -161,8 +164,8 @@ class RowsModel(Model):
     async def send(self) -> None:
         if self.disk:
             self.rows.mark_sent(row := self.chance.choice(self.disk))
-            if self.now_ms > max(row.at_ms + DELAYED_MS, self.delayed_ms):
-                self.delayed_ms = self.now_ms + DELAYED_MS
+            if self.now_ms > row.at_ms + PRECISION_MS:
+                self.sent_ms[row.at_ms] = self.now_ms + PRECISION_MS
             await self.store.write([], {"other": b"value"})
 
     async def evict(self) -> None:
@@ -175,7 +178,7 @@ class RowsModel(Model):
         self.rows.record_evicted(await self.store.evict(NAME, OutboxTotals(self.evicted), self.now_ms + 1))
         if self.maybe(0.2):
             # Without the record of the eviction, its time is estimated. That is never too early.
-            self.now_ms += DELAYED_MS
+            self.now_ms += TRANSFER_MS
             await self.crash_and_reopen()
             self.rows.reopen(self.last, is_empty=not self.disk)
             self.evicted_ms = self.disk[0].at_ms if self.disk else self.now_ms
@@ -215,7 +218,7 @@ class RowsModel(Model):
         assert (rows.written, rows.evicted_events) == (self.last, 2 * self.evicted)
         assert rows.evicted == (self.evicted, self.evicted_ms)
         last_row = self.chance.randint(self.evicted, self.last)
-        purged_ms = self.now_ms - self.chance.randrange(3) * DELAYED_MS
+        purged_ms = self.now_ms - self.chance.randrange(3) * TRANSFER_MS
         rows.tombstone = Tombstone(b"", "", 0, last_row, purged_ms, purged_ms) if self.maybe(0.8) else None
         for row in self.disk:
             schema = self.routes[row.number].schema
@@ -226,10 +229,29 @@ class RowsModel(Model):
             )
             assert rows.is_purged(row) == bool(rows.tombstone and was_stored)
             for at_ms in (row.at_ms - 1, row.at_ms):
-                assert rows.has_expired(at_ms) == (
-                    self.now_ms - max(at_ms + DELAYED_MS, self.delayed_ms) > 60_000
-                )
+                sent_ms = max([at_ms, *(sent for written, sent in self.sent_ms.items() if written <= at_ms)])
+                assert rows.has_expired(at_ms) == (self.now_ms - sent_ms - TRANSFER_MS > 60_000)
 
 
 def test_keys_and_schemas_are_kept_as_long_as_their_rows() -> None:
     check_model(RowsModel, histories=8, steps=80)
+
+
+def test_the_rows_of_many_backlogs_expire_a_little_late_and_never_early() -> None:
+    age_ms = 10**7
+    delay_ms = 50_000
+    delayed = DelayedRows()
+    for now_ms in range(0, 3 * age_ms, 10_000):
+        assert delayed.record(now_ms - delay_ms, now_ms)
+        assert not delayed.record(now_ms - delay_ms + 1, now_ms + 1)
+        delayed.forget_before(now_ms - age_ms)
+        assert len(delayed.delays) <= DELAYS_MAX
+        if now_ms >= age_ms:
+            assert 0 <= now_ms - age_ms - delay_ms - delayed.written_since_ms(now_ms - age_ms) < age_ms / 10
+
+
+def test_a_clock_that_was_ahead_does_not_keep_a_backlog_from_expiring() -> None:
+    delayed = DelayedRows()
+    delayed.record(1000, 10**9)
+    delayed.record(50_000, 50_000)
+    assert [delayed.written_since_ms(sent_ms) for sent_ms in (50_000, 60_000)] == [1000, 60_000]

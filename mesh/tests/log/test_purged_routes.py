@@ -117,3 +117,8 @@ async def test_a_handler_on_the_producer_gets_no_purged_events(
     await mesh.restart("edge", app)
     await mesh.until(lambda: 4 in handled)
     assert handled == [4]
+
+
+async def test_a_purge_takes_one_route_at_a_time(simulated_mesh: SimulatedMesh) -> None:
+    result = await simulated_mesh.command("route purge {device}/water/litres --yes", check=False)
+    assert result.code and "one route at a time" in result.err

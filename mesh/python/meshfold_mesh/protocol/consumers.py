@@ -121,6 +121,8 @@ class InputCount(Record, frozen=True, array_like=True):
     lost: Count = 0
     #: if set, only the matches of this partition are counted
     partition: Partition | None = None
+    #: see `RouteState.has_uncounted_expiry`
+    has_uncounted_expiry: bool = False
 
     def is_comparable_to(self, stored: InputCount) -> bool:
         """Return whether a task's count and that of the voters are about the same events."""

@@ -339,6 +339,13 @@ class RouteState(Record, frozen=True):
     compacted: StreamOffset = StreamOffset()
     #: with latest values: the last entry that they do not need. Unlike `compacted`, a mirror has it too
     replaced_seq: Count = 0
+    #: whether `expired_events` omits events that have expired in an earlier generation, or while lost
+    has_uncounted_expiry: bool = False
+
+    @property
+    def has_expired_events(self) -> bool:
+        """Whether any events have expired, in whichever generation."""
+        return self.expired_events > 0 or self.has_uncounted_expiry
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""

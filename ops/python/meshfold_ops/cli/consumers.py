@@ -257,7 +257,10 @@ def _whole_consumer(tasks: Sequence[ListedTask]) -> ListedTask:
         known = totals.setdefault(count.route, count)
         if count.partition != known.partition:
             totals[count.route] = replace(
-                known, expired=known.expired + count.expired, lost=known.lost + count.lost
+                known,
+                expired=known.expired + count.expired,
+                lost=known.lost + count.lost,
+                has_uncounted_expiry=known.has_uncounted_expiry or count.has_uncounted_expiry,
             )
     progress = replace(tasks[0].progress, has_lazy_input=any(task.progress.has_lazy_input for task in tasks))
     return replace(tasks[0], stored=list(totals.values()), progress=progress)
@@ -265,9 +268,8 @@ def _whole_consumer(tasks: Sequence[ListedTask]) -> ListedTask:
 
 def _retention_warning(task: ListedTask) -> str:
     """Return what a replay of this consumer lacks, or an empty string."""
-    expired = [
-        f"{count.expired} of {Address.parse(count.route).short}" for count in task.stored if count.expired
-    ]
+    amounts = {count.route: "some" if count.has_uncounted_expiry else count.expired for count in task.stored}
+    expired = [f"{amount} of {Address.parse(route).short}" for route, amount in amounts.items() if amount]
     lost = [f"{count.lost} of {Address.parse(count.route).short}" for count in task.stored if count.lost]
     fates = {"have expired": expired, "were lost": lost}
     what = " or ".join(f"{fate} ({', '.join(counts)})" for fate, counts in fates.items() if counts)
@@ -277,7 +279,7 @@ def _retention_warning(task: ListedTask) -> str:
     if task.kind == "pipeline":
         effect = "the rebuilt state can be partial, and results that depend on it are tainted STATE_PARTIAL"
         effect += "; the results from before the retained input are kept" * bool(expired)
-    if any(count.expired and count.route in task.progress.ordered_inputs for count in task.stored):
+    if any(amounts.get(route) for route in task.progress.ordered_inputs):
         effect += "; it forgets the expired rows of its table, so publish those that are still valid again"
     return f"events {what}, so {effect}"
 

@@ -210,7 +210,7 @@ class Handover:
             )
         states = [await self._context.log.state(route) for route in self._first.inputs]
         is_complete = not any(
-            state and (state.expired_events or state.is_incomplete) for state in states
+            state and (state.has_expired_events or state.is_incomplete) for state in states
         ) and not any(offset.since_ns or offset.missed for offset in offsets)
         if not (self._first.resets_state or (self._first.is_replayable and is_complete)):
             raise WiringError(

@@ -21,6 +21,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.client.backlogs import Backlogs
+from meshfold_mesh.log.disk.delayed_rows import DelayedRows
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.resealer import ROW_EPOCHS, is_plain
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -35,9 +36,8 @@ from meshfold_security.outbox_keys import OutboxKeys
 
 __all__ = ("LOCAL_GENERATION", "LocalOutboxes", "LocalRows", "RowListener", "is_report", "outbox_name")
 
-#: A row that is sent more than this many milliseconds after it was written is delayed. The broker measures
-#: its age from when it was sent.
-DELAYED_MS: Final = 60_000
+#: The broker is assumed to store a row within this many milliseconds after it was sent.
+TRANSFER_MS: Final = 60_000
 #: Stands for the generation of the stream in the counts of a local route.
 LOCAL_GENERATION: Final = "local"
 _LOCAL: Final = "local "
@@ -80,8 +80,7 @@ class _RowsMetadata(msgspec.Struct):
     #: the last row that was evicted, and when it was written
     evicted: int = 0
     evicted_ms: int = 0
-    #: no delayed row was sent after this time
-    delayed_ms: int = 0
+    delayed: DelayedRows = msgspec.field(default_factory=DelayedRows)
     #: as `OutboxKeys.export` returns them
     keys: bytes = b""
     #: by schema id
@@ -235,9 +234,15 @@ class LocalRows:
     def mark_sent(self, row: Row) -> None:
         """Record that the broker gets a row now."""
         now_ms = self.now_ms()
-        if row.at_ms < now_ms - DELAYED_MS and now_ms > self._metadata.delayed_ms:
-            self._metadata.delayed_ms = now_ms + DELAYED_MS
+        delayed = self._metadata.delayed
+        if delayed.record(row.at_ms, now_ms):
+            if self.age_s is not None:
+                delayed.forget_before(now_ms - int(self.age_s * 1000) - TRANSFER_MS)
             self._save_late()
+
+    def written_since_ms(self, sent_ms: int) -> int:
+        """See `DelayedRows.written_since_ms`."""
+        return self._metadata.delayed.written_since_ms(sent_ms)
 
     @property
     def restored_ms(self) -> int:
@@ -278,7 +283,7 @@ class LocalRows:
 
     def has_expired(self, written_ms: int) -> bool:
         """Return whether the retention has ended for the confirmed rows that were written up to a time."""
-        stored_ms = max(written_ms + DELAYED_MS, self._metadata.delayed_ms)
+        stored_ms = self._metadata.delayed.sent_ms(written_ms) + TRANSFER_MS
         return self.age_s is not None and stored_ms + self.age_s * 1000 < self.now_ms()
 
     def description(self, schema_id: bytes) -> bytes:

@@ -391,7 +391,8 @@ class Outbox:
             self.rows.events - retention.events if retention.events else -1,
             self.size_bytes - size_bytes,
         )
-        before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
+        age_s = retention.age_s
+        before_ms = 0 if age_s is None else self.rows.written_since_ms(now_ms - int(age_s * 1000))
         bytes_min = min(max(EVICTED_BYTES_MIN, self.size_bytes // 16), EVICTED_BYTES_MAX) if may_wait else 0
         self._evicted(await self.rows.store.evict(self.rows.name, excess, before_ms, bytes_min=bytes_min))
 

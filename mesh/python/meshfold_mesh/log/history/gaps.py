@@ -151,9 +151,10 @@ class HistoryGaps(msgspec.Struct, array_like=True):
         """
         for text, state in states.items():
             route = Address.parse(text).short
-            if state.expired_events:
-                _, until_ns = self.oldest.get(route, (0, state.newest.time_ns or None))
-                yield Gap(route, "expired", state.expired_events, None, until_ns)
+            if state.has_expired_events:
+                _, until_ns = self.oldest.get(route, (0, state.newest.time_ns or state.expired_ns or None))
+                expired = None if state.has_uncounted_expiry else state.expired_events
+                yield Gap(route, "expired", expired, None, until_ns)
             if state.is_incomplete and is_mirror(text):
                 yield Gap(route, "lost", None, None, None)
             if since_ns:

@@ -74,7 +74,7 @@ class EventLookup:
             for value in await scanner.latest_values(scanner.route, state):
                 self._add(value, take, is_copy=value.producer != value.sender)
             return
-        self._has_expired = bool(state.expired_events)
+        self._has_expired = state.has_expired_events
         await index.load(scanner.on_progress)
         blocks = [block for block in index.blocks if self._has_wanted(block)]
         for plan in (index.plan(blocks, unindexed=False), index.plan([])):

@@ -257,7 +257,9 @@ class GapDetector:
         if not (is_lost or self.has_overtaken):
             return UnfilledGap(batch.hlc, "before_start", until_ns, () if offset.since_ns else (lacking,))
         gone_ns = max(offset.since_ns or 0, 0 if state is None else state.expired_ns)
-        is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < before.stored_ns))
+        # The last missing event was stored after this time. It can return even if earlier ones have expired.
+        stored_ns = max(before.stored_ns, 0 if position is None else until_ns - CLOCK_SKEW_NS)
+        is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < stored_ns))
         awaited_ns = batch.first_stored_ns + REFILL_NS if is_awaited else 0
         name = batch.route.addr.tag + batch.producer
         runs = (seen for seen in offset.runs_of(name).values() if seen.ranges)

@@ -192,6 +192,12 @@ class OutboxSender:
             return VERIFY_S
         return max(VERIFY_S_MIN, since + VERIFY_S - asyncio.get_running_loop().time())
 
+    @property
+    def _has_just_reconnected(self) -> bool:
+        """Whether the verification after an outage has time for another attempt."""
+        is_after_outage = self._verified is not None and self._log.jetstream.reconnected_at is not None
+        return is_after_outage and self._verify_s() > VERIFY_S_MIN
+
     async def _verify(self) -> None:
         outbox = self._outbox
         outages = self._log.jetstream.outages
@@ -221,6 +227,10 @@ class OutboxSender:
                 isinstance(error, StoreUnavailable) and error.fields.get("because") == "full"
             ):
                 raise
+            if self._has_just_reconnected:
+                # The voters may still be reconnecting, and only they know of lost rows that were confirmed.
+                await asyncio.sleep(VERIFY_S_MIN)
+                return
             declared = None
         self._refill_until = max(self._refill_until, self._stored)
         if declared is not None:

@@ -707,6 +707,7 @@ def _count(passed: InputCount, state: RouteState) -> InputCount:
         state.generation,
         state.expired_events + state.events,
         expired=state.expired_events,
+        has_uncounted_expiry=state.has_uncounted_expiry,
         lost=state.lost_events,
         partition=passed.partition,
     )

@@ -718,7 +718,7 @@ class StoreHandlers:
 
         With `lost`, see `StoreLosses.accept`.
 
-        :raises WiringError: if the route has no declaration
+        :raises WiringError: if the route has placeholders, or no declaration
         """
         if query.lost:
             route = Address.parse(query.route) if query.route else None
@@ -727,8 +727,13 @@ class StoreHandlers:
         await self._catalog.lead()
         if await self._declarations.remove_live(address):
             return PurgeResponse(address.short, 0, 0)
-        state = self._stored.state(address.text)
-        if state is None or address.placeholders:
+        if address.placeholders:
+            raise WiringError(
+                f"{address.short} has placeholders, but a purge takes one route at a time",
+                fix="purge each matching route by its name; `meshfold route ls` lists them",
+                item=address.short,
+            )
+        if (state := self._stored.state(address.text)) is None:
             raise WiringError(f"{address.short} has no declaration", item=address.short)
         await self._monitor(address.text).remove_route(address.text)
         return PurgeResponse(address.short, state.events, state.size_bytes)

@@ -55,6 +55,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         lost_events=usage.lost_events,
         is_incomplete=usage.recorded.is_incomplete,
         expired_ns=usage.expired_ns,
+        has_uncounted_expiry=usage.has_uncounted_expiry,
         writers=len(usage.last_entries),
         lacks_positions=bool(usage.appenders) or usage.recorded.lacks_abandoned_rows,
         compacted=usage.compacted,
@@ -126,6 +127,7 @@ class StoredRoutes:
             expired_seq=max(usage.expired_seq for usage in usages),
             expired_events=sum(usage.expired_events for usage in usages),
             expired_ns=max(usage.expired_ns for usage in usages),
+            has_uncounted_expiry=any(usage.has_uncounted_expiry for usage in usages),
             lost_events=min(sum(usage.lost_events for usage in usages), 2**62),
             is_incomplete=any(usage.recorded.is_incomplete for usage in usages),
         )

@@ -330,10 +330,10 @@ class RecordedRows(msgspec.Struct, array_like=True):
             if (group.last_seq < floor_seq if group.last_seq else group.last_ns <= removed_ns)
         )
 
-    def expire(self, before_ns: int, events_max: int | None) -> bool:
+    def expire(self, before_ns: int, events_max: int | None) -> int | None:
         """Forget the rows that were first stored before a time, and missing ones beyond a number of events.
 
-        Return whether there were any.
+        Return when the newest missing events among them were stored, or 0. Return None if no row has expired.
         """
         expired: list[_Group] = []
         for groups in self.writers.values():
@@ -349,7 +349,7 @@ class RecordedRows(msgspec.Struct, array_like=True):
                 newer_events += group.rows.events - group.missing_events
                 group.is_expiring |= newer_events >= events_max
         self._remove(expired)
-        return bool(expired)
+        return max((group.missing_until_ns if group.missing_events else 0 for group in expired), default=None)
 
     def _remove(self, groups: Iterable[_Group]) -> None:
         if removed := set(map(id, groups)):

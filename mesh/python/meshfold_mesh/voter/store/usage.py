@@ -72,6 +72,8 @@ class RouteUsage(msgspec.Struct):
     expired_seq: int = 0
     #: the events in them
     expired_events: int = 0
+    #: see `RouteState.has_uncounted_expiry`
+    has_uncounted_expiry: bool = False
     #: By linked site: `expired_events` when the rules began to send it the route. The next expiry adds it
     expired_before_link: dict[str, int] = {}
     #: (run, number) of the last label, by class of subject + writer
@@ -167,6 +169,7 @@ class RouteUsage(msgspec.Struct):
             generation=generation,
             expired_seq=0,
             expired_events=0,
+            has_uncounted_expiry=self.expired_ns > 0,
             expired_before_link={},
             expired_run=None,
             statement=None,
@@ -272,7 +275,11 @@ class RouteUsage(msgspec.Struct):
         for writer in [tag for tag in self.stored.reused_ms if tag not in self.recorded.writers]:
             if writer not in self.stored.writers:
                 del self.stored.reused_ms[writer]
-        return self.recorded.expire(before_ns, retention.events)
+        lost_ns = self.recorded.expire(before_ns, retention.events)
+        if lost_ns:
+            self.expired_ns = max(self.expired_ns, lost_ns)
+            self.has_uncounted_expiry = True
+        return lost_ns is not None
 
     def known_extents(self) -> dict[bytes, list[SeqRange]]:
         """Return the extents. Entries that were counted without them belong to an unknown writer."""
