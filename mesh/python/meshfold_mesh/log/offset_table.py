@@ -8,7 +8,7 @@ offset has it, and then visit all entries.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
 __all__ = ("OffsetTable", "TableVersion", "changed_keys", "keys_by_prefix", "version_of")
 
@@ -91,7 +91,8 @@ class OffsetTable(dict[K, V]):
 
     def update(self, *entries: Any, **named: Any) -> None:
         """See `dict.update`."""
-        for key, value in dict[Any, V](*entries, **named).items():
+        added = cast("dict[K, V]", dict(*entries, **named))
+        for key, value in added.items():
             self[key] = value
 
     def __ior__(self, entries: Any) -> Self:  # type: ignore[override, misc]  # as in the stubs of dict
