@@ -155,7 +155,8 @@ def _expiry_us(bench: Bench, voter: Role, label: str, spans: int) -> float:
 
 def measure(*, quick: bool) -> list[Comparison]:
     """Fill the store, let it expire in both ways, write while it expires, and scrub it."""
-    devices, rounds, steady_s = (20, 64, 3) if quick else (1000, 1000, 90)
+    # The voter also saves a copy of each usage every five minutes, so that is the shortest fair period.
+    devices, rounds, steady_s = (20, 64, 3) if quick else (1000, 1000, 300)
     backlog = rounds // 16
     with Bench() as bench:
         bench.mesh(voter=Voter)
@@ -186,7 +187,7 @@ def measure(*, quick: bool) -> list[Comparison]:
         records = voter.call("records")
         with bench.measuring("steady") as steady:
             fleet.begin("send", steady_s, 1)
-            for _ in range(max(1, steady_s // 45)):
+            for _ in range(max(1, steady_s // 40)):
                 voter.call("expire_span")
             fleet.result()
         records = voter.call("records") - records
