@@ -22,7 +22,8 @@ from meshfold_mesh.log.disk.write_ahead_log import BLOCK_BYTES, OpenRow, Row
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import UnfinishedRange
 from meshfold_mesh.log.reading.latest_table import LatestTable
-from meshfold_mesh.protocol.store import StoreSummary, StreamOffset, StreamSummary
+from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
 from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
 from meshfold_ops.cli.store_check import StoreState, assess_store
 from meshfold_security import NodeKeys

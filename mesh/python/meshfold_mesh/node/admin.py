@@ -19,7 +19,8 @@ from meshfold_mesh.node.session import Session
 from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.gateway_outline import GatewayOutline
 from meshfold_mesh.protocol.policy import SignedChange
-from meshfold_mesh.protocol.store import DURABLE_STORE, StoreSummary
+from meshfold_mesh.protocol.store import DURABLE_STORE
+from meshfold_mesh.protocol.store_summary import StoreSummary
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import VoterListing
 from meshfold_mesh.voter.voter_admin import VoterAdmin, list_voters, recorded_member

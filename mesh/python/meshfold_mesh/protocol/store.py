@@ -19,6 +19,7 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Recor
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.paging import ROUTES_MAX, Page, RouteName
 from meshfold_mesh.protocol.partition import Partition
+from meshfold_mesh.protocol.store_summary import StoreSummary
 from meshfold_mesh.protocol.supersessions import Supersessions
 
 __all__ = (
@@ -77,10 +78,8 @@ __all__ = (
     "SchemaResponse",
     "SetQuota",
     "SetRetention",
-    "StoreSummary",
     "StoreUsage",
     "StreamOffset",
-    "StreamSummary",
     "TrimRequest",
     "TrimResponse",
     "WantedRetention",
@@ -589,27 +588,6 @@ class StoreUsage(Record, frozen=True):
     pool_bytes: int
     used_bytes: int
     nodes: list[NodeUsage]
-
-
-class StreamSummary(Record, frozen=True, kw_only=True):
-    """The settings and size of a stream. Nothing is set if it does not exist."""
-
-    #: the stream's name
-    stream: str | None = None
-    replicas: int | None = None
-    max_bytes: int | None = None
-    size_bytes: int = 0
-    #: the servers whose replica has not been active recently
-    offline: tuple[str, ...] = ()
-
-
-class StoreSummary(StreamSummary, frozen=True):
-    """The default stream, the other ones by their aliases, and the counts of the whole store."""
-
-    #: how many routes are durable, and how often the broker has lost data
-    routes: int
-    losses: int
-    other_streams: dict[str, StreamSummary] = {}
 
 
 async def list_routes(

@@ -13,7 +13,7 @@ from meshfold_core.errors import MeshfoldError, StoreUnavailable, TransportTimeo
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.node import Node
-from meshfold_mesh.protocol.store import StoreSummary, StreamSummary
+from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.transport import NatsTransport
 

@@ -74,7 +74,6 @@ from meshfold_mesh.protocol.store import (
     RouteStateResponse,
     SchemaQuery,
     SchemaResponse,
-    StoreSummary,
     TrimRequest,
     TrimResponse,
     Writer,
@@ -86,6 +85,7 @@ from meshfold_mesh.protocol.store_check import (
     CheckStream,
     MirrorState,
 )
+from meshfold_mesh.protocol.store_summary import StoreSummary
 from meshfold_mesh.protocol.stored_chunks import DURABLE_CHUNK, ChunkWriter, FetchChunk, chunk_id
 from meshfold_mesh.protocol.stored_rows import DURABLE_ROWS
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM

@@ -19,7 +19,8 @@ from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.store import Quota, StoreSummary, StreamSummary
+from meshfold_mesh.protocol.store import Quota
+from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.voter.store.expired_writers import ExpiredWriters
 from meshfold_mesh.voter.store.leader_balancer import LeaderBalancer
