@@ -32,7 +32,7 @@ nav:
       - guide/thirty-sites.md
       - guide/gateways.md
       - guide/durable.md
-      - guide/handlers.md
+      - guide/consuming.md
       - guide/pipelines.md
       - guide/windows.md
       - guide/alarms.md
@@ -42,18 +42,15 @@ nav:
       - guide/jaeger.md
   - More tasks:
       - Send and receive:
-          - guide/consuming.md
           - guide/fleets.md
           - guide/history.md
           - guide/calls.md
           - guide/control.md
           - guide/queues.md
           - guide/large-payloads.md
-          - guide/share-and-read.md
       - Scale and upgrade:
           - guide/failover.md
           - guide/elections.md
-          - guide/deploy.md
       - Connect other systems:
           - guide/connectors.md
           - guide/messages.md
