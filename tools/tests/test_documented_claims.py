@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
+GUARANTEES = ROOT / "docs/concepts/reliability.md"
 FOLDERS = (
     "core/tests",
     "actors/tests",
@@ -18,6 +19,7 @@ FOLDERS = (
     "connectors/tests",
     "ops/tests",
     "helm/tests",
+    "testing/tests",
     "tools/tests",
     "integration",
 )
@@ -52,3 +54,20 @@ def test_every_security_claim_names_a_test() -> None:
     rows = [line for line in text.splitlines() if line.startswith("| ") and not line.startswith("| claim")]
     assert len(rows) >= 20
     assert [row for row in rows if "`test_" not in row] == []
+
+
+def test_every_guarantee_names_its_exceptions_and_a_test() -> None:
+    text, _ = GUARANTEES.read_text().split("\n## Behaviour under failures\n")
+    guarantees = text.split("\n### ")[1:]
+    assert guarantees
+    for guarantee in guarantees:
+        assert "**Exceptions**\n\n- " in guarantee
+        assert "**Tests:** `test_" in guarantee
+
+
+def test_the_failure_tables_name_files_and_rust_tests_that_exist() -> None:
+    comments = " ".join(re.findall(r"<!--(.*?)-->", GUARANTEES.read_text()))
+    named = set(re.findall(r"`([^`]+)`", comments)) - known_tests()
+    rust = "".join(path.read_text() for path in (ROOT / "consensus").rglob("*.rs"))
+    assert named
+    assert [name for name in named if f"fn {name}(" not in rust and not (ROOT / name).is_file()] == []
