@@ -158,7 +158,6 @@ fix: bootstrap
 	$(BIN)/python -m tools.commands
 	$(BIN)/python -m tools.call_table
 	$(BIN)/python -m tools.template_page
-	$(BIN)/python -m tools.api_pages
 	cargo fmt --all
 	cargo clippy --quiet --fix --allow-dirty --allow-staged --workspace --all-targets
 	$(BIN)/ruff check --fix .
@@ -168,7 +167,7 @@ hooks: bootstrap
 	$(BIN)/pre-commit install
 
 docs: bootstrap
-	$(BIN)/zensical build --clean
+	PYTHONPATH=. $(BIN)/zensical build --clean
 	$(PYTEST) tools/tests/test_docs.py
 
 EXPORT := $(UV) export --quiet --no-header --no-annotate --no-emit-project --no-dev

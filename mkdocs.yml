@@ -2,6 +2,7 @@
 site_name: Meshfold
 site_description: A distributed mesh runtime over a message broker
 docs_dir: docs
+exclude_docs: /contributing/decisions/
 site_dir: target/site
 theme:
   font: false
@@ -12,6 +13,28 @@ plugins:
   - search:
       # Not at underscores: `window_by_time` is one word.
       separator: '[\s\-,.:;!?=\[\]()"`/]+'
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            extensions: [tools.griffe_extension]
+            preload_modules:
+              [meshfold_native, meshfold_core, meshfold_actors, meshfold_security, meshfold_consensus, meshfold_mesh,
+               meshfold_connectors, meshfold_library, meshfold_ops, meshfold_testing]
+            allow_inspection: false
+            docstring_style: null
+            filters: public
+            group_by_category: false
+            heading_level: 2
+            inherited_members: true
+            line_length: 10000 # each longer signature would start a formatter
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_overloads: false
+            show_root_toc_entry: false
+            show_signature_annotations: true
+            show_source: false
 extra_css:
   - manual.css
 markdown_extensions:
@@ -22,7 +45,6 @@ markdown_extensions:
       permalink: true
   - pymdownx.highlight
   - pymdownx.superfences
-# The decisions are listed in contributing/decisions/index.md only.
 nav:
   - index.md
   - Tutorial:
@@ -120,6 +142,7 @@ nav:
           - reference/api/core.md
           - reference/api/core.errors.md
           - reference/api/core.manifest.md
+          - reference/api/core.ports.md
           - reference/api/core.query.md
           - reference/api/core.sensors.md
           - reference/api/core.stores.md
@@ -130,7 +153,6 @@ nav:
           - reference/api/security.md
           - reference/api/connectors.md
           - reference/api/testing.md
-          - reference/api/returned.md
       - Recipes:
           - recipes/mesh.md
           - recipes/errors.md
@@ -161,7 +183,6 @@ nav:
       - contributing/engine.md
       - contributing/formats.md
       - contributing/releasing.md
-      - contributing/decisions/index.md
       - contributing/parity.md
       - contributing/security-claims.md
       - contributing/hostile.md

@@ -35,7 +35,6 @@ GENERATED = (
     "LICENSE",
     "tools/requirements/",
     "integration/compatibility/levels/",
-    "docs/reference/api/",
     "docs/reference/commands.md",
     "docs/reference/templates.md",
 )

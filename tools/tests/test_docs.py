@@ -33,6 +33,7 @@ import pytest
 
 from mesh.tests.support.guide_rules import close_with, rules_of
 from meshfold_mesh.node.local_mesh import LocalMesh
+from tools import public_objects
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 FENCE = re.compile(
@@ -213,6 +214,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     done = subprocess.run(
         (Path(sys.executable).parent / "zensical", "build", "--clean"),
         cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
         text=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -222,18 +224,34 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path / "site"
 
 
+def missing_from_the_reference(site: Path) -> list[str]:
+    """Return the public names and their documented members that have no heading."""
+    html = "".join(page.read_text("utf-8") for page in site.glob("reference/api/*/index.html"))
+    wanted: set[str] = set()
+    for package, things in [*public_objects.packages().items(), *public_objects.returned().items()]:
+        for name, thing in things.items():
+            wanted.add(f"{package}.{name}")
+            if inspect.isclass(thing):
+                wanted.update(f"{package}.{name}.{member}" for member, _ in public_objects.members(thing))
+    return sorted(wanted - set(re.findall(r'<h\d id="([\w.]+)"', html)))
+
+
 @pytest.mark.slow
 def test_the_manual_builds_and_loads_nothing_from_elsewhere(site: Path) -> None:
     pages = list(site.rglob("*.html"))
-    assert len(pages) > len(list((ROOT / "docs").rglob("*.md")))
+    assert len(pages) > sum(path.parent.name != "decisions" for path in ROOT.glob("docs/**/*.md"))
     for page in pages:
         loaded = re.findall(
             r"<(?:script|img|link)\b[^>]*(?:src|href)=[\"']?(https?:[^\"'> ]+)", page.read_text("utf-8")
         )
         assert not loaded, f"{page.name} loads {loaded}"
-    api = (site / "reference/api/core/index.html").read_text("utf-8")
-    assert "publish_many" in api
-    assert "run_control_loop" in (site / "search.json").read_text("utf-8")
+    search = (site / "search.json").read_text("utf-8")
+    assert "run_control_loop" in search
+    assert not re.findall(r'"location": ?"contributing/decisions', search)
+    assert [page for page in pages if re.search(r'href="[^"]*decisions/', page.read_text("utf-8"))] == []
+    assert not (site / "contributing/decisions").exists()
+    assert missing_from_the_reference(site) == []
+    assert "NodeAdmin.change_policy" not in search
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import pytest
 
 from meshfold import actors, call, core
 from meshfold.core import Graph, Schema, errors, route
-from tools import api_pages
+from tools import public_objects
 
 #: Methods of `Graph` without an example.
 PLAIN = {
@@ -52,7 +52,7 @@ def names() -> dict[str, Any]:
 def documented() -> dict[str, object]:
     public = {
         f"{home}.{name}": thing
-        for home, things in [*api_pages.packages().items(), *api_pages.returned().items()]
+        for home, things in [*public_objects.packages().items(), *public_objects.returned().items()]
         for name, thing in things.items()
     }
     found: dict[str, object] = {"meshfold.core": core, "meshfold.actors": actors}

@@ -19,7 +19,7 @@ import pytest
 import meshfold
 from meshfold.core import Graph
 from meshfold_ops.cli.app import command_tree
-from tools import api_pages
+from tools import public_objects
 
 pytestmark = pytest.mark.slow
 
@@ -75,8 +75,8 @@ def literals(node: ast.AST, *, is_advice: bool = False) -> Iterator[tuple[int, s
 
 @functools.cache
 def sources() -> dict[Path, ast.Module]:
-    paths = sorted(api_pages.ROOT.glob("*/python/meshfold_*/**/*.py"))
-    return {path.relative_to(api_pages.ROOT): ast.parse(path.read_text("utf-8")) for path in paths}
+    paths = sorted(public_objects.ROOT.glob("*/python/meshfold_*/**/*.py"))
+    return {path.relative_to(public_objects.ROOT): ast.parse(path.read_text("utf-8")) for path in paths}
 
 
 def teardown_module() -> None:
@@ -98,7 +98,7 @@ def parameters() -> frozenset[str]:
 @functools.cache
 def roots() -> dict[str, Any]:
     """Return the object for each name with which a dotted name can begin."""
-    public = dict(api_pages.documented())
+    public = dict(public_objects.documented())
     instances = {variable: public[name] for variable, name in INSTANCES.items()}
     # The features of a graph, such as `graph.flow`, are only set on an instance.
     # `value.NAME` is a field of the user's value in a formula.

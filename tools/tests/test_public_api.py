@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tools import api_pages, public_api
+from tools import public_api, public_objects
 
 
 def test_the_list_is_the_one_of_the_packages() -> None:
@@ -13,7 +13,7 @@ def test_the_list_is_the_one_of_the_packages() -> None:
 
 
 def test_each_thing_has_one_name_and_each_name_one_thing() -> None:
-    groups = [*api_pages.packages().values(), *api_pages.returned().values()]
+    groups = [*public_objects.packages().values(), *public_objects.returned().values()]
     names = Counter(name for things in groups for name in things)
     assert [name for name, count in names.items() if count > 1] == []
     assert len({id(thing) for things in groups for thing in things.values()}) == len(names)

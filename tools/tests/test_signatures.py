@@ -15,7 +15,7 @@ from meshfold.core import Graph, ManualClock, PayloadPolicy, Retry
 from meshfold.core.errors import WiringError
 from meshfold_actors.network import ActorOptions
 from meshfold_core.flow.mailbox import MailboxConfig
-from tools import api_pages
+from tools import public_objects
 
 TIMES = re.compile(
     r"(\w+_)?(timeout|seconds|period|lease|grace|deadline|delay|within|ttl|age|wait|idle|linger|retention|lasts|duration|"
@@ -50,11 +50,11 @@ def parameters() -> Iterator[tuple[str, str, str]]:
     Programs do not construct returned types.
     """
     calls: dict[str, Any] = {
-        name: thing for things in api_pages.packages().values() for name, thing in things.items()
+        name: thing for things in public_objects.packages().values() for name, thing in things.items()
     }
-    for name, kind in api_pages.documented().items():
+    for name, kind in public_objects.documented().items():
         if inspect.isclass(kind):
-            calls |= {f"{name}.{own}": member for own, member in api_pages.members(kind)}
+            calls |= {f"{name}.{own}": member for own, member in public_objects.members(kind)}
     for name, call in calls.items():
         try:
             signature = inspect.signature(call)
