@@ -106,6 +106,10 @@ async def test_a_query_fetches_a_small_part_of_a_long_route(simulated_mesh: Simu
     assert {key: event.time for key, event in latest.items()} == dict.fromkeys(keys, 30) | {"rare": 9}
     page, page_bytes = await fetched(mesh, lab.history(NOTES, limit=10))
     assert max(range_bytes, key_bytes, latest_bytes, page_bytes) < 1_000_000
+    search = lab.diagnostics.inspector.newest_stored
+    newest, newest_bytes = await fetched(mesh, lab._reply(search(NOTES.addr, 601)))
+    assert list(newest.values()) == [76] + [77] * 200 + [78] * 200 + [79] * 200
+    assert newest_bytes < 1_500_000
     for cursor in (page.cursor, "", "no cursor"):
         with pytest.raises(WiringError, match="cursor"):
             await lab.history(NOTES, key="rare", cursor=cursor)

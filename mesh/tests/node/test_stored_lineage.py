@@ -120,3 +120,35 @@ async def test_a_timestamp_out_of_range_hides_no_other_cause(simulated_mesh: Sim
         "device": f'[{{"at": {2**60}}}]',
         "kiln": "912.0",
     }
+
+
+@pytest.mark.mesh(rules=RULES)
+async def test_a_search_by_route_finds_the_stored_events_of_stopped_nodes(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    limit = mf.route("kiln/thermal/limit", float, latest=True)
+    kiln, monitor, panel, guest = await mesh.start("kiln", "monitor", "panel", "guest")
+    readings = [await kiln.publish(CELSIUS, degrees, until="broker") for degrees in (870.0, 871.0, 875.0)]
+    await kiln.publish(limit, 900.0, until="broker")
+    monitor.pipe(CELSIUS).window(3, aggregate=mf.mean(), full_only=True).into(MEANS, name="mean")
+    await mesh.advance(5)
+    assert len((await panel.diagnostics.find_lineage(route=MEANS)).events) == 1
+    await mesh.stop(kiln)
+    await mesh.stop(monitor)
+
+    lines = (await mesh.command(f"why --route {MEANS.text}")).out.splitlines()
+    assert [line.split()[2] for line in lines] == ["872.0", "870.0", "871.0", "875.0"]
+    assert "= 875.0" in (await mesh.command("why --route {any}/thermal/celsius --limit 1")).out
+    for count in (2, 3):
+        found = await panel.diagnostics.find_lineage(route=CELSIUS, limit=count)
+        assert [tree.event for tree in found.events] == [reading.id for reading in readings[-count:]]
+        assert found.more == (count == 2)
+    assert [tree.value for tree in (await panel.diagnostics.find_lineage(route=limit)).events] == ["900.0"]
+    assert not (await panel.diagnostics.find_lineage(route=CELSIUS, correlation="other")).events
+
+    for route in (CELSIUS.text, "{any}/thermal/celsius"):
+        denied = await guest.diagnostics.find_lineage(route=route, limit=1)
+        assert (denied.events, denied.more, denied.silent) == ([], False, [])
+    (mean,) = (await guest.diagnostics.find_lineage(route=MEANS)).events
+    assert {(cause.missing, cause.value) for cause in mean.causes} == {("denied", None)}

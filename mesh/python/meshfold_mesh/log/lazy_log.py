@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from meshfold_core.concurrency.scope import Scope
+from meshfold_core.model.address import Address
 from meshfold_core.payloads.location import PayloadLocation
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
@@ -29,6 +30,7 @@ from meshfold_mesh.protocol.local_routes import (
     LocalSummaries,
 )
 from meshfold_mesh.protocol.route_rows import OutboxRow
+from meshfold_mesh.protocol.store import DURABLE_STATE, RouteState, RouteStateQuery
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -153,6 +155,10 @@ class LazyLog:
     async def locate(self, tag: bytes) -> LocatedRoute:
         """Find the durable route with a tag. It raises the errors of `VoterClient.ask`."""
         return await self._voter_client.ask(DURABLE_LOCATE, LocateRoute(tag))
+
+    async def state(self, address: Address) -> RouteState | None:
+        """Return the state of a durable route, or None. It raises the errors of `VoterClient.ask`."""
+        return (await self._voter_client.ask(DURABLE_STATE, RouteStateQuery(address.text))).state
 
     async def fetch_chunk(
         self, location: PayloadLocation, query: ChunkQuery, timeout_s: float

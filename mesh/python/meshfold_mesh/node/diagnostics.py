@@ -87,8 +87,10 @@ class NodeDiagnostics:
     ) -> Reply[FoundLineage]:
         """Return the newest events that match all of the given filters, each with its lineage as from `why`.
 
-        Every node searches the events that it retains, on the routes that this node may read. `silent` in the
-        result lists the nodes that did not respond.
+        Every node searches the events that it retains, on the routes that this node may read. If `route` is
+        the only filter, its events at the broker are searched too, so their producers may be offline. With
+        placeholders, that needs permission for all matches. `silent` in the result lists the nodes that did
+        not respond, and the store if it could not be read.
 
         :param trace: a trace id, as 16 bytes or 32 hexadecimal digits
         :param limit: the maximum number of events, from 1 to 256

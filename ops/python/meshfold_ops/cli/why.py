@@ -177,9 +177,10 @@ def _show_search(call: Invocation, lineage: FoundLineage, *, expand: bool) -> No
     if lineage.more:
         lines.insert(0, "(older events are omitted; see --limit)")
     if not lineage.events:
-        lines.append(f"no such event is in memory, or it is not granted: {RETENTION_HINT}")
+        lines.append(f"no such event was found, or it is not granted: {RETENTION_HINT}")
         lines.append(
-            "the store was not searched: for a stored event, pass its id from `meshfold route export`"
+            "the store is searched only for --route without other filters, and not for a local route:"
+            " otherwise, pass an id from `meshfold route export`"
         )
     silent = sorted(set(lineage.silent).union(*map(silent_in, lineage.events)))
     call.emit(lineage, lambda _: [*lines, *no_response_lines(silent)])

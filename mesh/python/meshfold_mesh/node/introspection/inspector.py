@@ -349,6 +349,12 @@ class Inspector:
         tree = CauseTree(StoredCauses(self._store, self._discovery), self._query_nodes, self._with_value)
         return await self._lineage.complete(await tree.build(event, offset), tree.with_stored_causes)
 
+    async def newest_stored(self, address: Address, count: int) -> dict[str, int]:
+        """See `StoredCauses.newest`."""
+        from meshfold_mesh.node.introspection.stored_causes import StoredCauses
+
+        return await StoredCauses(self._store, self._discovery).newest(address, count)
+
     async def causes_at_this_site(self, event: str, depth: int) -> Cause:
         """Return what the store and the producers know about an event, without querying other sites."""
         from meshfold_mesh.node.introspection.cause_tree import CauseTree

@@ -1,4 +1,4 @@
-"""Searches all nodes for retained events, and merges their responses.
+"""Searches all nodes for retained events, and the store for those of a route, and merges the results.
 
 An event records its causes but not its effects. To find effects, every node is therefore queried once for
 each level of the tree.
@@ -79,11 +79,23 @@ class MeshSearch:
         route = None if wanted.route is None else wanted.route.text
         trace = None if wanted.trace is None else wanted.trace.hex()
         events = await self._ask(FindEvents(route, trace, wanted.correlation, limit=limit))
-        newest = sorted(events.values(), key=attrgetter("time"))[-limit:]
+        # One further event shows whether any are omitted.
+        times = {event: row.time for event, row in events.items()} | await self._stored(wanted, limit + 1)
+        newest = sorted(times, key=lambda event: (times[event], parse_event_id(event)[3]))[-limit:]
         trees: list[Cause] = []
         for start in range(0, len(newest), WALKS_MAX):
-            trees += await all_of(self._inspector.why(row.event) for row in newest[start : start + WALKS_MAX])
-        return FoundLineage(trees, self._is_truncated or len(events) > limit, sorted(self._silent))
+            trees += await all_of(self._inspector.why(event) for event in newest[start : start + WALKS_MAX])
+        return FoundLineage(trees, self._is_truncated or len(times) > limit, sorted(self._silent))
+
+    async def _stored(self, wanted: EventFilter, count: int) -> dict[str, int]:
+        """Return the times of the newest stored events by id. The index has no trace or correlation ids."""
+        if wanted.route is None or wanted != EventFilter(wanted.route):
+            return {}
+        try:
+            return await self._inspector.newest_stored(wanted.route, count)
+        except (MeshfoldError, TimeoutError) as error:
+            self._silent.append(f"the store: {str(error) or 'no voter responds'}")
+            return {}
 
     async def effects(self, event_id: str) -> Effect:
         """See `NodeDiagnostics.effects`."""

@@ -88,6 +88,21 @@ class StoredCauses:
                 results |= await self._find_own(tag, [key for key in rest if _is_local(results.get(key))])
         return results
 
+    async def newest(self, address: Address, count: int) -> dict[str, int]:
+        """Return the result of `NewestEvents`. It is empty for a live or local route, or without permission.
+
+        :raises MeshfoldError, TimeoutError: if the store cannot be read
+        """
+        from meshfold_mesh.log.history.newest import NewestEvents
+
+        with contextlib.suppress(GrantDenied):
+            async with asyncio.timeout(VOTER_S):
+                state = await self._store.state(address)
+            if state is not None:
+                scanner = self._store.routes.scanner(state.route_at(address), BATCH_S)
+                return await NewestEvents(scanner, count).run()
+        return {}
+
     async def _find_own(self, tag: bytes, ids: list[str]) -> dict[str, StoredCause]:
         try:
             if tag not in self._own and not self._is_own_silent:
