@@ -11,6 +11,7 @@ import hashlib
 import json
 import struct
 import sys
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -707,15 +708,15 @@ MAKERS = {
 }
 
 
-def main() -> None:
+def main(folder: Path, makers: Mapping[str, Callable[[], list[Case]]]) -> None:
     """Write the files that the arguments name, or all."""
-    FOLDER.mkdir(exist_ok=True)
-    for name in sys.argv[1:] or MAKERS:
-        cases = MAKERS[name]()
+    folder.mkdir(exist_ok=True)
+    for name in sys.argv[1:] or makers:
+        cases = makers[name]()
         lines = ",\n".join(json.dumps(one, sort_keys=False) for one in cases)
-        (FOLDER / f"{name}.json").write_text(f'{{"format": "{name}", "cases": [\n{lines}\n]}}\n')
+        (folder / f"{name}.json").write_text(f'{{"format": "{name}", "cases": [\n{lines}\n]}}\n')
         sys.stdout.write(f"{name}: {len(cases)} cases\n")
 
 
 if __name__ == "__main__":
-    main()
+    main(FOLDER, MAKERS)

@@ -22,7 +22,22 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-__all__ = ("DECODERS", "Refused")
+__all__ = (
+    "DECODERS",
+    "HPKE",
+    "Cursor",
+    "Noise",
+    "Refused",
+    "commit",
+    "derived_private",
+    "header",
+    "hkdf",
+    "need",
+    "public_of",
+    "sections",
+    "sha",
+    "signed",
+)
 
 P = 2**255 - 19
 SMALL_Y = {0, 1, P - 1}
@@ -106,12 +121,12 @@ class Cursor:
         need(self.at == len(self.data), "format")
 
 
-def header(raw: bytes) -> dict[str, Any]:
+def header(raw: bytes, *, is_stored: bool = False) -> dict[str, Any]:
     need(len(raw) >= 96, "short")
     need(len(raw) <= 2**20, "size")
     need(raw[:2] == b"MF", "magic")
     need(raw[2] == 1, "version")
-    need(raw[3] < 32, "flags")
+    need(raw[3] < (64 if is_stored else 32), "flags")
     need(raw[4] in SUITES, "suite")
     need(raw[5] in KINDS, "kind")
     need(raw[94:96] == b"\0\0", "ext")
@@ -176,6 +191,17 @@ def frame(case: dict[str, Any]) -> dict[str, Any]:
     need(head["suite"] == case["suite"], "suite")
     need(list(head["vector"]) in case["epochs"], "epoch")
     need(head["kind"] == 1 or form == "d", "kind")
+    out = sections(case, raw, head, digest, form)
+    if head["kind"] == 7:
+        return chunk(head, bytes.fromhex(out["m"]), bytes.fromhex(out.get("d", "")))
+    return {"meta": out["m"], "payload": out.get("d"), "first_seq": head["seq"], "n_events": head["n_events"]}
+
+
+def sections(
+    case: dict[str, Any], raw: bytes, head: dict[str, Any], digest: bytes, form: str
+) -> dict[str, str]:
+    """Verify a live or stored frame, and return its sections by class, in hex."""
+    sender = bytes.fromhex(case["sender_pub"])
     tail = head["payload_len"] if form == "d" else 32 * bool(head["payload_len"])
     size = 96 + head["meta_len"] + tail + 64
     need(len(raw) >= size, "short")
@@ -185,8 +211,8 @@ def frame(case: dict[str, Any]) -> dict[str, Any]:
     rest = raw[middle : middle + tail]
     told = rest if form == "m" else (sha(rest) if rest else b"")
     signed(sender, b"MF1 sig", digest + raw[:96] + meta + told, raw[-64:])
-    tokens = address.split(".")
-    out = {}
+    tokens = case["address"].split(".")
+    out: dict[str, str] = {}
     for place, (key_class, data) in enumerate((("m", meta), ("d", rest))):
         if key_class == "d" and (form == "m" or not rest):
             continue
@@ -205,10 +231,11 @@ def frame(case: dict[str, Any]) -> dict[str, Any]:
             plain = cipher.decrypt(struct.pack(">IQ", 0, head["counter"] + place), data, bound)
         except InvalidTag:
             raise Refused("tag") from None
+        if key_class == "m" and head["flags"] & 32:
+            out["link"] = plain[:16].hex()
+            plain = plain[16:]
         out[key_class] = (inflate(plain) if head["flags"] & 2 << place else plain).hex()
-    if head["kind"] == 7:
-        return chunk(head, bytes.fromhex(out["m"]), bytes.fromhex(out.get("d", "")))
-    return {"meta": out["m"], "payload": out.get("d"), "first_seq": head["seq"], "n_events": head["n_events"]}
+    return out
 
 
 def chunk(head: dict[str, Any], place: bytes, part: bytes) -> dict[str, Any]:
