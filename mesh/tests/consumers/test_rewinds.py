@@ -109,7 +109,8 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
     await feed.publish(20)
     await mesh.command(f"key rotate {NUMBERS.text}")
     await feed.publish(20)
-    await mesh.advance(10 if expires else 3)
+    # A busy voter expires events only when it saves its counts.
+    await mesh.advance(40 if expires else 3)
     before = await results(plant)
     since = dice.choice(feed.inputs)[2]
     seek = f"consumer seek sums --backward --to {since.isoformat()}"
