@@ -159,6 +159,14 @@ class Plant:
         totals = await centre.history(TOTALS)
         final = {self._window(event) for event in totals if not event.provisional}
         complete = final - {self._window(event) for event in totals if "STATE_PARTIAL" in event.taints}
+        # Before its retirement, the attacker may have dated a reading ahead, and made it late by its own
+        # watermark. The total then lacks a stored reading, and its taint is right.
+        readings = await centre.history(self._litres)
+        for total in totals:
+            window = self._window(total)
+            are_honest = [self._is_honest(event) for event in readings if self._window(event) == window]
+            if not total.provisional and sum(are_honest) <= total.value < len(are_honest):
+                complete.add(window)
         own = {window for _, window, *_ in results[SUMS.text]}
         results["final totals"] = sorted(window for window in final & own if window >= retired_s)
         results["complete totals"] = sorted(window for window in complete & own if window >= retired_s)
