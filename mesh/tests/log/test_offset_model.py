@@ -300,3 +300,9 @@ def test_an_open_batch_selects_events_by_their_numbers(monkeypatch: pytest.Monke
 def test_other_bytes_are_not_an_offset() -> None:
     with pytest.raises(DecodeError):
         ReaderOffset.decode(b"\x01")
+
+
+def test_a_frame_without_events_adds_no_range() -> None:
+    seen = SequenceRanges([(1, 2)])
+    seen.add(7, 6)
+    assert seen.ranges == [(1, 2)]

@@ -101,7 +101,9 @@ class SequenceRanges(msgspec.Struct, array_like=True):
         return max(0, min(self.ranges[after - 1][1], last) - first + 1) if after else 0
 
     def add(self, first: int, last: int) -> None:
-        """Add the numbers from `first` to `last`."""
+        """Add the numbers from `first` to `last`. A forged frame can have none."""
+        if last < first:
+            return
         if len(self.ranges) == 1 and self.ranges[0][1] + 1 == first and not self.unfinished:
             self.ranges = [(self.ranges[0][0], last)]
             return
