@@ -1,5 +1,6 @@
 //! `interval_join`: emits each pair of items that have the same key, if the right one is at most `before` earlier and
-//! at most `after` later than the left one in event time. The absence of a key is one key.
+//! at most `after` later than the left one in event time. The absence of a key is one key. The stage reports a failure
+//! if only one of its inputs has had devices, or keys.
 //!
 //! An item is stored until no matching item can arrive in time any more, by the watermark of its key across both inputs.
 //! So no pair is missed.
@@ -60,7 +61,20 @@ struct State {
     late: u64,
     ahead: u64,
     duplicates: u64,
+    /// For each input, one bit for each combination that it has had: with or without a device, and a key.
+    key_parts: [u8; 2],
 }
+
+impl State {
+    /// Whether both inputs have had items, but never with the same parts of a full key.
+    fn is_mismatched(&self) -> bool {
+        let [left, right] = self.key_parts;
+        left != 0 && right != 0 && left & right == 0
+    }
+}
+
+const MISMATCH: &str = "the interval join cannot pair its inputs, because only one of them has devices or keys; \
+    set them on both, pass partition_by=(mf.key, mf.key) to ignore the devices, or unsafe_cross=True to ignore both";
 
 /// What is derived from the stored items.
 #[derive(Default)]
@@ -187,6 +201,7 @@ impl Interval {
             self.state.duplicates += 1;
             out.drop(DropReason::Coalesced, &item);
         } else if self.has_room(&item, arrival.own_watermark, out) {
+            self.check_key_parts(port, &key, time, out);
             self.report_missing_part(port, &item, out);
             self.state.order += 1;
             let number = self.keys.touch_or(&key, || self.state.order).state;
@@ -209,6 +224,18 @@ impl Interval {
         // Time continues even if an item is dropped, because that makes room.
         self.watermarks.advance(&arrival, out);
         self.sweep(out);
+    }
+
+    /// Fail once if the inputs are mismatched. The item is kept, because a faulty producer of the other input must not
+    /// cause the loss of correct items.
+    fn check_key_parts(&mut self, port: usize, full_key: &Key, time: i64, out: &mut Out) {
+        let (device, key) = key::split(full_key.as_deref());
+        let was_mismatched = self.state.is_mismatched();
+        self.state.key_parts[port] |=
+            1 << (2 * u8::from(device.is_some()) + u8::from(key.is_some()));
+        if self.state.is_mismatched() && !was_mismatched {
+            out.fail_result(MISMATCH, (full_key.clone(), time));
+        }
     }
 
     /// Report the producer of an item without a device or a key if the other input has them, because they never match.
@@ -368,6 +395,9 @@ impl Interval {
             made.origin = self.watermarks.result_origin(&key, NOTHING, out);
             let first_match = place.2.saturating_sub(self.earlier[0]);
             made.mark(self.watermarks.gap_taints(&key, first_match, made.time));
+            if self.state.is_mismatched() {
+                made.mark(STATE_PARTIAL);
+            }
             out.emit(made);
         }
     }
