@@ -425,6 +425,16 @@ impl Operator for Runner {
         self.tick_alone(DRAIN, out);
     }
 
+    fn on_end(&mut self, now: i64, out: &mut Out) {
+        self.now = self.now.max(now);
+        if self.behavior.kept() > 0 {
+            self.on_drain(out);
+        }
+        for unsent in &mut self.unsent {
+            unsent.due = unsent.due.min(self.now);
+        }
+    }
+
     fn busy(&self) -> bool {
         !self.unsent.is_empty() || !self.failed.ticks.is_empty()
     }
