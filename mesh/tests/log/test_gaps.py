@@ -402,6 +402,7 @@ async def test_results_that_are_repeated_after_lost_checkpoints_are_tainted_unti
     await mesh.advance(60)
     await mesh.start("w1")
     assert await publish(2) == [(1, False), (1, True), (2, False)]
+    assert sorted((await truck.history(SUMS)).to_arrow()["state_partial"].to_pylist()) == [False, False, True]
     await mesh.command("consumer seek sums --to first --yes")
     assert await publish(3) == [(1, False), (2, False), (3, False)]
 

@@ -39,7 +39,10 @@ class ResultMarks(msgspec.Struct, array_like=True):
     def tainted(self, output: OutputBatch) -> OutputBatch:
         """Return a batch in which the recomputed and the repeated results are tainted."""
         if self.repeated_ns:
-            meta = taint_batch(output.meta, [Taint.DELIVERY_DUPLICATED], self.repeated_ns)
+            # Their ids are new, so they would count twice. Sinks and exports show only the second taint.
+            meta = taint_batch(
+                output.meta, [Taint.DELIVERY_DUPLICATED, Taint.STATE_PARTIAL], self.repeated_ns
+            )
             output = msgspec.structs.replace(output, meta=meta)
         if (until_ns := self.recomputed.get(output.address)) is None:
             return output
