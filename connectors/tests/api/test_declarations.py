@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
+import msgspec
 import pytest
 import pytest_asyncio
 
@@ -81,6 +82,22 @@ async def test_a_value_is_not_published_in_a_unit_that_the_route_no_longer_has(a
     events = [{"value": 1.0}]
     await api.shop.share(route).ready()
     await until_status(api, route, 200, events)
-    async with api.mesh.node("api-upgraded") as upgraded:
+    async with api.mesh.node("api-upgraded") as upgraded, api.clients[0].follow(route.text) as messages:
         await upgraded.share(mf.route(route.text, mf.Schema.float(unit="mm", version=2))).ready()
         assert "has changed since" in str((await until_status(api, route, 409, events))["detail"])
+        async with asyncio.timeout(WAIT_S):
+            assert "has changed since" in [message async for message in messages][-1]["detail"]
+
+
+async def test_a_node_that_keeps_an_earlier_compatible_schema_says_so(
+    api: ApiMesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    route = mf.route("shop/sales/tips", msgspec.defstruct("Bill", [("cents", int)]))
+    newer = mf.route(route.text, msgspec.defstruct("Bill", [("cents", int), ("tip", int, 0)]))
+    events = [{"value": {"cents": 1}}]
+    await api.shop.share(route).ready()
+    await until_status(api, route, 200, events)
+    async with api.mesh.node("api-newer") as upgraded, asyncio.timeout(WAIT_S):
+        await upgraded.share(newer).ready()
+        while f"an earlier schema of {route.text}" not in caplog.text:
+            await until_status(api, route, 200, events)

@@ -145,15 +145,33 @@ async def test_a_producer_cannot_restart_at_a_number_that_has_expired(simulated_
         await a.append(route, [(-1, {})], producer="till", sequence=1)
 
 
-async def test_a_new_producer_appends_in_order_without_the_voters(
-    simulated_mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
+async def test_without_the_voters_a_producer_can_only_continue_its_last_batch(
+    simulated_mesh: SimulatedMesh,
 ) -> None:
     a, b = await simulated_mesh.start("a", "b")
-    await append(a, 1, producer="first")
+    secret = (await simulated_mesh.command("token create sales --role till")).out.split()[0]
+    await append(a, 1, secret=secret)
+    await append(b, 1, producer="other", secret=secret)
+    principal = await a.tokens.authenticate(secret)
     with simulated_mesh.disconnect("hub"):
-        await asyncio.gather(*(append(a, number) for number in (1, 2, 3)))
-    assert "cannot check the sequence numbers" in caplog.text
-    assert (await read(b))[0] == [1, 1, 2, 3]
+        with pytest.raises(TransportTimeout, match="could not check the sequence numbers"):
+            await a.append(ORDERS, [(-1, {})], producer="other", sequence=1, principal=principal)
+        await asyncio.gather(*(append(a, number, secret=secret) for number in (2, 3, 4)))
+    with pytest.raises(Fenced):
+        await a.append(ORDERS, [(-1, {})], producer="other", sequence=1, principal=principal, timeout="2m")
+    assert (await read(b))[0] == [1, 1, 2, 3, 4]
+
+
+async def test_a_node_that_may_not_read_the_earlier_numbers_says_so(simulated_mesh: SimulatedMesh) -> None:
+    a = await simulated_mesh.start("a")
+    secret = (await simulated_mesh.command("token create sales --role till")).out.split()[0]
+    await append(a, 1, secret=secret)
+    await simulated_mesh.stop("a")
+    await simulated_mesh.command("node retire a")
+    await simulated_mesh.advance("1m")
+    await append(await simulated_mesh.start("b"), 2, secret=secret)
+    await simulated_mesh.advance("10s")
+    assert "cannot detect reused sequence numbers" in (await simulated_mesh.command("status")).out
 
 
 async def test_a_route_is_shreddable_on_a_node_that_does_not_declare_that(

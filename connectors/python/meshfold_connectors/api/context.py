@@ -44,6 +44,8 @@ class RequestContext:
         self.principal = principal
         self.traceparent = request.headers.get("traceparent")
         self.tracestate = request.headers.get("tracestate")
+        #: the route without a history that the response streams
+        self.followed: Route[Any] | None = None
 
     @property
     def target(self) -> str:

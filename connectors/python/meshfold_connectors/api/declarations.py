@@ -60,6 +60,8 @@ class DeclarationCache:
     def __init__(self, node: Node, scope: Scope, own: Iterable[Route[Any]]) -> None:
         self._node = node
         self._scope = scope
+        self._problems = node.graph.problems.part("the HTTP API")
+        scope.defer(self._problems.close)
         self.own = {route.address: route for route in own if not route.placeholders}
         self._entries: dict[str, _Entry] = {}
 
@@ -97,6 +99,20 @@ class DeclarationCache:
                 f"{declared.declared_by} has declared {route.text} as {kind} with the secrecy"
                 f" {declared.secrecy}, but this node has it as live with the secrecy {route.secrecy}",
                 fix="declare it in the same way",
+                item=route.text,
+                because="conflict",
+            )
+
+    async def require_unchanged(self, route: Route[Any]) -> None:
+        """Check that a stream of a route without a history still gets its events.
+
+        :raises MeshfoldError: if it does not, and in the same cases as `get`
+        """
+        current = await self.get(route.addr, lambda work: None)
+        if (current.has_history, current.latest) != (route.has_history, route.latest):
+            raise WiringError(
+                f"the storage of {route.text} has changed",
+                fix="reconnect",
                 item=route.text,
                 because="conflict",
             )
@@ -143,7 +159,14 @@ class DeclarationCache:
         if known is not None and known.lookup.declared == entry.lookup.declared:
             entry.route = known.route
         elif address.text not in self.own and entry.route is not None:
-            entry.route = self._as_in_graph(entry.route)
+            declared = entry.route
+            try:
+                entry.route = self._as_in_graph(declared)
+            except WiringError as error:
+                self._problems.report(address.text, error.what, fix=error.fix)
+                raise
+            if entry.route is declared:
+                self._problems.clear(address.text)
         self._put(address, entry)
         return entry
 
@@ -173,4 +196,6 @@ class DeclarationCache:
                 item=route.text,
                 because="conflict",
             )
+        text = f"it uses an earlier schema of {route.text}, so its clients cannot use new fields"
+        self._problems.report(route.address, text, fix="restart this node", severity="warning")
         return known

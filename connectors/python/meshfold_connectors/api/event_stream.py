@@ -92,6 +92,8 @@ class EventStreamResponse:
         while True:
             await asyncio.sleep(KEEPALIVE_S)
             await self._context.reauthorize()
+            if self._context.followed is not None:
+                await self._context.services.routes.require_unchanged(self._context.followed)
             await self._write(send, b":\n\n")
 
 

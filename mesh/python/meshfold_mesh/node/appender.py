@@ -164,9 +164,14 @@ class Appender:
                     events = self._add_unnamed(writer, route, records, token)
                 await self._wait_until_stored(writer)
         except TimeoutError:
+            output = self._outputs.get(route.address)
+            what = "the broker has not stored the events"
+            if producer is not None and output is not None and output.used.is_scanning:
+                what = "the voters or the broker have not responded, so this node could not check the"
+                what += " sequence numbers"
             raise TransportTimeout(
-                f"the broker has not stored the events of {route.text} within {timeout_s:g} s",
-                fix="they may still be stored, so retry only with the same producer and sequence number",
+                f"{what} of {route.text} within {timeout_s:g} s",
+                fix="the events may still be stored, so retry only with the same producer and sequence",
                 subject=route.text,
                 timeout_s=timeout_s,
             ) from None
@@ -280,13 +285,30 @@ class Appender:
             await self._wait_until_stored(output.writer)
             await output.used.update(0)
         elif producer_id.group and self._scope.loop.time() - known.appended_s >= PAUSE_S:
-            await output.used.update(PAUSE_S)
+            # A running client must outlast an outage of the voters.
+            continues = numbers[0] == max(known.digests)[1] + 1
+            await output.used.update(PAUSE_S, is_required=not continues)
+        if producer_id.group:
+            self._report_unreadable(route, output.used)
         run = producer_id.producer(self._graph.producer) + producer_id.incarnation
         highest = max([output.used.highest.get(run, 0), *(last for _, last in known.digests)])
         if highest < numbers[0]:
             return {}
         await self._wait_until_stored(output.writer)
         return await output.used.events(run, numbers, highest)
+
+    def _report_unreadable(self, route: Route[Any], used: UsedNumbers) -> None:
+        subject = f"sequence numbers of {route.text}"
+        if used.unreadable_ns:
+            self._graph.problems.report(
+                subject,
+                f"it may not read the earlier events of {route.text}, so it cannot detect reused sequence"
+                " numbers, whose events readers would drop",
+                fix="give its role `reads` and `reads_since` for the route, and restart it",
+                severity="warning",
+            )
+        else:
+            self._graph.problems.clear(subject)
 
     def _stage(
         self,

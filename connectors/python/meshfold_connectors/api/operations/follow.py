@@ -84,6 +84,7 @@ async def _latest(
 async def _live(context: RequestContext, route: Route[Any], query: FollowQuery) -> AsyncGenerator[StreamItem]:
     """Follow a route without a history. The stream of a `latest` route begins with its values."""
     node = context.node
+    context.followed = route
     provisional = _has_provisional(query)
     if has_retained := query.latest and not route.latest:
         await read_live(context, route)

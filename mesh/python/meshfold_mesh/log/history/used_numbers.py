@@ -17,6 +17,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.log.history.lookup import EventLookup, StoredEvent
 from meshfold_mesh.log.history.scanner import Scanner
 from meshfold_mesh.log.offset import ONE_ROUTE_SOURCES_MAX, ReaderOffset
+from meshfold_security import Header
 
 __all__ = ("UsedNumbers",)
 
@@ -45,27 +46,26 @@ class UsedNumbers:
         self._scanned_seq = 0
         self._scanning: asyncio.Task[None] | None = None
         self._began_s = -math.inf
-        self._has_warned = False
+        #: the time of the newest retained frame that this node may not read, or 0
+        self.unreadable_ns = 0
 
-    async def update(self, age_s: float) -> None:
-        """Let `highest` include all that was stored `age_s` ago. If that takes too long, log a warning."""
+    @property
+    def is_scanning(self) -> bool:
+        """Whether it waits for the voters or the store."""
+        return self._scanning is not None and not self._scanning.done()
+
+    async def update(self, age_s: float, *, is_required: bool = True) -> None:
+        """Let `highest` include all that was stored `age_s` ago. Unless required, wait at most `WAIT_S`."""
         now = self._scope.loop.time
         since_s = now() - age_s
         while self._scanning is not None or self._began_s < since_s:
             if self._scanning is None:
                 self._began_s = now()
-                self._has_warned = False
                 self._scanning = self._scope.isolate("reading sequence numbers", self._scan_with_retries())
             scanning = self._scanning
-            await asyncio.wait([scanning], timeout=max(0, self._began_s + WAIT_S - now()))
+            timeout_s = None if is_required else max(0, self._began_s + WAIT_S - now())
+            await asyncio.wait([scanning], timeout=timeout_s)
             if not scanning.done():
-                if not self._has_warned:
-                    _log.warning(
-                        "cannot check the sequence numbers of %s until the voters and the store respond;"
-                        " readers drop the events of a producer that reuses its numbers meanwhile",
-                        self._route.text,
-                    )
-                self._has_warned = True
                 return
             if self._scanning is scanning:
                 self._scanning = None
@@ -76,6 +76,7 @@ class UsedNumbers:
     async def _scan_with_retries(self) -> None:
         while True:
             scanner = self._scanner()
+            scanner.on_unreadable = self._record_unreadable
             try:
                 return await scanner.run(partial(self._scan, scanner))
             except MeshfoldError as error:
@@ -85,6 +86,8 @@ class UsedNumbers:
     async def _scan(self, scanner: Scanner) -> None:
         if (index := await scanner.index()) is None:
             return
+        if index.states[self._route.address].expired_ns >= self.unreadable_ns:
+            self.unreadable_ns = 0
         after_seq = self._scanned_seq if index.generation == self._generation else 0
         if not after_seq or index.newest_seq - after_seq > UNINDEXED_MAX:
             await index.load(scanner.on_progress, after_seq)
@@ -96,6 +99,9 @@ class UsedNumbers:
                 self._record(batch.producer + batch.incarnation, batch.last_seq)
         self._generation = index.generation
         self._scanned_seq = index.newest_seq
+
+    def _record_unreadable(self, route: Route[Any], header: Header) -> None:
+        self.unreadable_ns = max(self.unreadable_ns, (header.hlc >> 16) * 10**6)
 
     def _record(self, run: bytes, seq: int) -> None:
         self.highest[run] = max(seq, self.highest.pop(run, 0))
