@@ -239,3 +239,14 @@ def test_a_producer_must_read_the_earlier_schemas_of_its_version() -> None:
         check_successor("shop/sales/orders", allowed.descriptor(), earlier)
     with pytest.raises(SchemaMismatch, match=r"id changes its type.*version=2"):
         check_successor("shop/sales/orders", record(("id", str)).descriptor(), earlier)
+
+
+def test_a_field_that_was_rolled_back_is_named_when_another_is_added() -> None:
+    def described(*fields: Any) -> dict[str, Any]:
+        return record(ID, *fields).descriptor()
+
+    earlier = [described(TIP), described()]
+    with pytest.raises(SchemaMismatch) as rejected:
+        check_successor("shop/sales/orders", described(NOTE), earlier)
+    assert "keep tip as an optional field" in rejected.value.fix
+    check_successor("shop/sales/orders", described(TIP, NOTE), earlier)

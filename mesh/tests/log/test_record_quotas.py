@@ -25,6 +25,7 @@ from meshfold_mesh.protocol.store import (
     RouteStateQuery,
     WantedRetention,
 )
+from meshfold_mesh.route_lookup.declarations import look_up
 from meshfold_mesh.voter.store import record_quotas
 
 RULES = """
@@ -168,6 +169,10 @@ async def test_the_voters_neither_parse_nor_compare_a_large_schema(mesh: Simulat
         await share("guest/menu/same", large)
     assert "version=2" in refused.value.fix
     assert await share("guest/menu/next", choice(5000, 2)) == {"kind": "json", "name": "Choice", "version": 2}
+    declared = (await look_up(guest, mf.route("guest/menu/next", int).addr)).declared
+    assert declared is not None
+    with pytest.raises(SchemaMismatch, match="too large to be looked up.*use a program that imports it"):
+        declared.route()
 
 
 async def test_a_description_that_others_could_not_list_is_refused(mesh: SimulatedMesh) -> None:
