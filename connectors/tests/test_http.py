@@ -345,3 +345,12 @@ async def test_a_trace_continues_from_a_response_to_the_request_of_a_sink(
     untraced, traced = (request.headers for request in server.requests if request.method == "POST")
     assert "traceparent" not in untraced
     assert TRACE_ID in traced["traceparent"] and traced["tracestate"] == "vendor=1"
+
+
+async def test_a_server_error_says_how_to_skip_its_event(server: HttpServer) -> None:
+    server.answer = lambda _: (500, b"", {})
+    await server.start()
+    events = events_of(RESULTS, 1.0, 2.0)
+    async with opened(sink := HttpSink(server.url), RESULTS):
+        with pytest.raises(ConfigError, match=f"500.*consumer skip tested --event {events[0].id}"):
+            await sink.write(events, b"")

@@ -30,7 +30,7 @@ from meshfold_core.ports.message_budget import MESSAGE_BYTES_MAX
 
 __all__ = ("HttpClient", "HttpLogin", "Response", "http_endpoint", "url_of")
 
-ANSWER_CHARS_MAX: Final = 300
+ANSWER_CHARS_MAX: Final = 200
 RETRY_AFTER_S_MAX: Final = 86_400.0
 #: A delay up to this length is slept. A longer one is reported, until a later attempt finds it over.
 SLEEP_S_MAX: Final = 3.0

@@ -100,6 +100,7 @@ class HttpSink:
 
     async def open(self, setup: Setup) -> None:
         """See `Sink.open`."""
+        self._name = setup.name
         await self._client.open(setup)
         kind = setup.route.schema.kind
         if self._format == "lines":
@@ -152,7 +153,11 @@ class HttpSink:
             # Unlike other errors, this one never counts as an attempt of the events.
             raise ConfigError(str(error), fix="check the server and the network", item="url") from None
         if not response.is_success and not self._rejects_events(response.status):
-            raise ConfigError(response.summary, fix="check the server, the URL and the login", item="url")
+            fix = "check the server, the URL and the login"
+            if httpx.codes.is_server_error(response.status):
+                skip = f"meshfold consumer skip {self._name} --event {ids[0] if len(ids) == 1 else 'ID'}"
+                fix = f"check the server. If an event causes this, run `{skip}`"
+            raise ConfigError(response.summary, fix=fix, item="url")
         self._unanswered = []
         if response.is_success or len(events) == 1:
             self._outcomes |= dict.fromkeys(ids, "" if response.is_success else response.summary)
