@@ -206,16 +206,35 @@ async def test_a_new_session_that_was_cut_before_it_had_the_filters_gets_them(
         offset = (await source.read()).offset
     broker.kill()
     await broker.start()
+    saved = [offset]
     with monkeypatch.context() as patch, pytest.raises(ConnectionError):
         patch.setattr("paho.mqtt.client.Client.subscribe", Mock(side_effect=ConnectionError))
-        async with opened(source, offset=offset):
+        async with opened(source, offset=offset, saved=saved):
             pass
     source = make() if is_restarted else source
-    async with opened(source, offset=offset):
-        if not is_restarted:
-            assert "lost the session" in (await next_gap(source)).missing
+    async with opened(source, offset=saved[-1]):
+        assert "lost the session" in (await next_gap(source)).missing
         await broker.publish("a", [1])
         assert values(await read_until(source, len)) == [1]
+
+
+async def test_a_kill_before_the_response_to_connect_is_a_gap_and_an_outage_is_none(
+    broker: Mosquitto,
+) -> None:
+    await broker.start()
+    make = partial(MqttSource, broker.url, topics=["a"])
+    async with opened(source := make()):
+        saved = [(await source.read()).offset]
+    async with opened(make(), offset=saved[0], saved=saved):
+        before, during, after = saved
+    assert before == after
+    async with opened(source := make(), offset=during):
+        assert "lost the session" in (await next_gap(source)).missing
+    broker.kill()
+    with pytest.raises(ConnectionError):
+        async with opened(make(), offset=after, saved=saved):
+            pass
+    assert saved == [before, during, after]
 
 
 async def test_a_backlog_before_the_answer_to_a_new_filter_stalls_nothing(

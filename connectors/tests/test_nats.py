@@ -26,7 +26,7 @@ from connectors.tests.support.direct import (
 from connectors.tests.support.real_peers import Server
 from meshfold.connectors import NatsSink, NatsSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
-from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S, until
+from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
 from meshfold_mesh.transport.broker import find_server
 
 pytestmark = pytest.mark.peers
@@ -163,10 +163,12 @@ async def test_what_a_stream_removes_while_the_source_is_behind_is_a_gap(stored:
     assert "has removed messages" in "".join(gaps)
 
 
-@pytest.mark.parametrize("is_purged", [True, False])
-async def test_what_is_deleted_while_the_source_is_offline_is_a_gap(stored: Stored, is_purged: bool) -> None:
+@pytest.mark.parametrize(("subject", "is_purged"), [(">", True), (">", False), ("line.a", True)])
+async def test_what_is_deleted_while_the_source_is_offline_is_a_gap(
+    stored: Stored, subject: str, is_purged: bool
+) -> None:
     await stored.start()
-    async with opened(source := NatsSource(stored.url, subject=">", stream="LINE")):
+    async with opened(source := NatsSource(stored.url, subject=subject, stream="LINE")):
         await stored.send([1])
         offset = (await source.read()).offset
         await source.ack()
@@ -179,21 +181,39 @@ async def test_what_is_deleted_while_the_source_is_offline_is_a_gap(stored: Stor
         assert "has removed messages" in (await source.read()).missing
 
 
-async def test_removed_messages_of_other_subjects_are_no_gap_for_a_source_that_waits(stored: Stored) -> None:
+async def test_removed_messages_of_other_subjects_are_no_gap_for_a_source_that_waits(
+    stored: Stored, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold_connectors.nats.IDLE_SAVE_S", 0)
     await keep_three(stored)
     source = NatsSource(stored.url, subject="line.a", stream="LINE")
-
-    def has_seen(number: int) -> bool:
-        return source._seen >= number
-
+    offset = None
     async with opened(source), stored.client() as client, asyncio.timeout(WAIT_S):
-        reading = asyncio.ensure_future(source.read())
-        for _ in range(2):
+        await stored.send([0])
+        await read_until(source, len)
+        for last in (b"3", b"5", b"7"):
             for _ in range(2):
-                last = (await client.jetstream().publish("line.other", b"0")).seq
-            await until(partial(has_seen, last))
-        await stored.send([1])
-        assert not (await reading).missing
+                await client.jetstream().publish("line.other", b"0")
+            while offset != last:
+                readings = await source.read()
+                offset = readings.offset
+                assert not readings.missing
+    await stored.send([1])
+    async with opened(source, offset=offset):
+        assert not (await source.read()).missing
+
+
+async def test_a_gap_is_reported_although_no_message_follows_it(stored: Stored) -> None:
+    await stored.start()
+    await stored.send([1])
+    async with opened(source := stored.connector()()):
+        offset = (await source.read()).offset
+        await source.ack()
+    await stored.send([2])
+    async with stored.client() as client:
+        await client.jetstream().purge_stream("LINE")
+    async with opened(source, offset=offset), asyncio.timeout(WAIT_S):
+        assert "has removed messages" in (await source.read()).missing
 
 
 async def test_a_stream_that_was_made_anew_is_a_gap(stored: Stored) -> None:

@@ -28,6 +28,7 @@ from meshfold_core.extras import install_hint
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.connectors.runner import is_cancelled
 
 if TYPE_CHECKING:
     from meshfold_connectors.sparkplug_host import SparkplugHost
@@ -56,6 +57,8 @@ class _Session(msgspec.Struct):
     loading: list[str] = []
     #: the edge nodes of Sparkplug B that were online
     nodes: list[str] = []
+    #: whether a connection may have replaced a lost session with an empty one, and no gap says so yet
+    may_be_new: bool = False
 
 
 _SESSION: Final = Codec("mqtt.session", _Session, "json")
@@ -129,8 +132,6 @@ class MqttSource:
         self._is_wanted = functools.lru_cache(TOPICS_MAX)(functools.partial(_matches, self._topics))
         self._connection: MqttConnection | None = None
         self._unacknowledged: list[Message] = []
-        #: it outlasts a connection that fails, because the next one finds the new, empty session
-        self._is_session_new = False
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
@@ -140,24 +141,39 @@ class MqttSource:
         connection = self._connection = MqttConnection(
             self._broker, setup, client_id, keeps_session=self.replays and not setup.is_probe
         )
-        await connection.connect()
         saved = _SESSION.decode(setup.offset or b"{}")
-        self._is_session_new |= not connection.had_session
-        known = [] if self._is_session_new else saved.topics
+        await self._connect(connection, setup, saved)
+        is_session_new = saved.may_be_new or not connection.had_session
+        known = [] if is_session_new else saved.topics
         loading = [topic for topic in self._topics if topic not in known or topic in saved.loading]
         self._session = _Session(self._topics, saved.dropped, loading if self._takes_retained else [])
         self._barrier = RetainedBarrier(connection)
-        self._request_filters(connection, known)
-        self._gap = "the broker has lost the session" if saved.topics and self._is_session_new else ""
+        self._request_filters(connection, saved.topics if connection.had_session else [])
+        has_lost = "may have lost" if connection.had_session else "has lost"
+        self._gap = f"the broker {has_lost} the session" if saved.topics and is_session_new else ""
         self._was_offline = bool(saved.topics)
         self._setup = setup
         if self._host_class is not None:
             self._host = self._host_class(self._decoder, saved.nodes)
             self._gap = ""
             self._was_offline = False
-        self._has_news = self._is_session_new or self._session != saved
+        self._has_news = is_session_new or self._session != saved
         # The subscription acknowledgements arrive after the session's backlog, which only `read` consumes.
         await connection.until(lambda: self._is_answered(connection) or connection.messages)
+
+    async def _connect(self, connection: MqttConnection, setup: Setup, saved: _Session) -> None:
+        """Only one connection is told of a lost session, so assume that loss until the broker responds."""
+        if not (self.replays and saved.topics) or saved.may_be_new:
+            await connection.connect()
+            return
+        await connection.open_socket()
+        try:
+            await setup.save_offset(_SESSION.encode(msgspec.structs.replace(saved, may_be_new=True)))
+            await connection.handshake()
+        finally:
+            # No response is no evidence: a proxy accepts connections while its broker is down.
+            if connection.had_session is not False and not is_cancelled():
+                await setup.save_offset(_SESSION.encode(saved))
 
     def _request_filters(self, connection: MqttConnection, known: list[str]) -> None:
         """Subscribe to the configured filters, and unsubscribe from those that were removed.
@@ -207,7 +223,6 @@ class MqttSource:
             self._session.nodes = [] if self._host is None else self._host.nodes
             offset = _SESSION.encode(self._session)
             self._has_news = False
-            self._is_session_new = False
         readings = Readings(items, offset, self._gap)
         self._gap = ""
         return readings

@@ -167,6 +167,11 @@ class MqttConnection:
 
     async def connect(self) -> None:
         """Connect, and wait until the broker has accepted that."""
+        await self.open_socket()
+        await self.handshake()
+
+    async def open_socket(self) -> None:
+        """Open the connection, without sending an MQTT packet."""
         endpoint = self._broker.endpoint
         options: dict[str, Any] = {}
         if self.is_v5:
@@ -174,9 +179,15 @@ class MqttConnection:
             properties.ReceiveMaximum = IN_FLIGHT_MAX
             properties.SessionExpiryInterval = _NEVER_EXPIRES if self._keeps_session else 0
             options = {"clean_start": not self._keeps_session, "properties": properties}
+        # With this callback, paho only queues its packets.
+        self.client.on_socket_register_write = lambda client, data, connection: None
         await uninterrupted(
             asyncio.to_thread(self.client.connect, endpoint.host, endpoint.port, KEEP_ALIVE_S, **options)
         )
+
+    async def handshake(self) -> None:
+        """Send CONNECT, and wait until the broker has accepted it."""
+        self.client.on_socket_register_write = None
         await self.until(lambda: self.had_session is not None)
 
     async def until(self, condition: Callable[[], object]) -> None:

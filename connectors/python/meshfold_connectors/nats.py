@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import functools
 import hashlib
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -38,6 +39,9 @@ TIMEOUT_S: Final = 5
 #: Seconds after which JetStream sends a message again, and messages of one fetch.
 ACK_S: Final = 5.0
 FETCH_MAX: Final = 512
+#: Seconds after which an idle source saves that it has passed the messages of other subjects. The node needs
+#: such a pause to see that a backlog has ended.
+IDLE_SAVE_S: Final = 10.0
 #: The size of the headers that a sink adds, at most.
 HEADER_BYTES: Final = 1024
 _TOO_LARGE_FOR_STREAM: Final = 10_054
@@ -116,9 +120,9 @@ class NatsSource:
     """A source that reads a subject of a NATS server. The subject of a message is the key of its event.
 
     With `stream`, the source uses a durable JetStream consumer. It acknowledges a message only after it is on
-    disk, and drops redeliveries by their sequence number. It reports a gap if the stream's limits remove
+    disk, and drops redeliveries by their sequence number. It reports a gap if limits or a purge remove
     messages before they are read, or if the stream is recreated. If `subject` matches all subjects of the
-    stream, it also detects purged and deleted messages.
+    stream, it also detects messages that were deleted from the middle of the stream.
 
     Without `stream`, the source uses core NATS, which stores nothing. Every disconnection is then reported as
     bad quality.
@@ -188,7 +192,8 @@ class NatsSource:
         )
         saved = int(setup.offset or 0)
         acknowledged = consumer.ack_floor.stream_seq if consumer.ack_floor else 0
-        if saved and self._reads_all:
+        has_own_offset = stream.config.retention == api.RetentionPolicy.LIMITS and not setup.has_failover
+        if saved and (self._reads_all or has_own_offset):
             # A purge also advances the acknowledgements.
             acknowledged = min(saved, acknowledged)
         self._gap = _REMOVED if saved and first > max(saved, acknowledged) + 1 else ""
@@ -227,7 +232,7 @@ class NatsSource:
         for number in numbers:
             if number == self._seen + 1:
                 self._seen = number
-        if self._seen < max(numbers):
+        if self._seen < max(numbers, default=0):
             self._record_removed(await self._stream_info())
             self._seen = max(numbers)
         readings = Readings(items, b"%d" % self._seen, self._gap)
@@ -246,6 +251,9 @@ class NatsSource:
             self._gap = _REMOVED
 
     async def _fetch(self) -> list[Msg]:
+        """Wait for messages. Return none if only a gap or a new offset is to be saved."""
+        seen = self._seen
+        save_at_s = time.monotonic() + IDLE_SAVE_S
         while True:
             with contextlib.suppress(TimeoutError):
                 messages: list[Msg] = await self._consumer.fetch(FETCH_MAX, timeout=1)
@@ -256,6 +264,10 @@ class NatsSource:
             if not consumer.num_pending and not consumer.num_ack_pending:
                 self._record_removed(stream)
                 self._seen = stream.state.last_seq
+                # An offset without a delivery would look like a recreated consumer.
+                has_moved = self._seen != seen and consumer.delivered.consumer_seq
+                if self._gap or (has_moved and time.monotonic() >= save_at_s):
+                    return []
 
     def _stored_readings(self, message: Msg) -> list[Reading]:
         stored = message.metadata

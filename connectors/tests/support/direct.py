@@ -20,10 +20,18 @@ async def opened(
     offset: bytes | None = None,
     *,
     is_probe: bool = False,
+    saved: list[bytes | None] | None = None,
 ) -> AsyncGenerator[Any]:
-    """Yield what `open` returns."""
+    """Yield what `open` returns. The offsets that it saves are added to `saved`."""
+
+    async def save(offset: bytes) -> None:
+        if saved is not None:
+            saved.append(offset)
+
     try:
-        yield await connector.open(Setup("tested", "meshfold-tested", route, offset, is_probe))
+        yield await connector.open(
+            Setup("tested", "meshfold-tested", route, offset, is_probe, save_offset=save)
+        )
     finally:
         await connector.close()
 

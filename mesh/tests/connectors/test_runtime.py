@@ -15,6 +15,7 @@ from meshfold.core import Event, Retry, Route, Schema, WriteBinding, count, rout
 from meshfold.core.errors import ConfigError, Rejected, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.mesh import LocalMesh, Node
 from meshfold.testing import SimulatedMesh
+from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.log.disk.local_store import LocalStore
@@ -643,3 +644,67 @@ async def test_a_waiting_sink_gets_later_events_in_its_batch(simulated_mesh: Sim
         await simulated_mesh.advance(5)
     await simulated_mesh.until(lambda: sink.counters["written"] == 4)
     assert sorted(table.rows) == [0, 1, 2, 3]
+
+
+async def test_status_explains_a_waiting_sink_and_a_skip_ends_the_wait(simulated_mesh: SimulatedMesh) -> None:
+    class Failing(Table):
+        async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
+            if events[0].value == 13:
+                raise ConfigError("500 Internal Server Error", fix=f"skip {events[0].id}", item="url")
+            await super().write(events, offset)
+
+    mesh = simulated_mesh
+    mesh.allow_failures("Server Error")
+    node = await mesh.start("gateway")
+    sink = node.sink("table", table := Failing(), of=NUMBERS)
+    event = await node.publish(NUMBERS, 13.0)
+    await node.publish(NUMBERS, 2.0)
+    await mesh.advance(20)
+    status = (await mesh.command("status", check=False)).out
+    assert "500 Internal Server Error" in status and f"skip {event.id}" in status
+    await mesh.command(f"consumer skip table --event {event.id}")
+    await mesh.until(lambda: table.rows == [2])
+    assert sink.counters["dead_letters"] == 1
+
+
+@pytest.mark.parametrize("has_times", [True, False])
+async def test_what_a_source_may_repeat_after_a_failover_is_a_gap(
+    simulated_mesh: SimulatedMesh, has_times: bool
+) -> None:
+    async def read_one(node: Node) -> list[str]:
+        time_ns = SystemClock.wall_ns()
+        log.readings.append(Reading(1.0, id=len(log.readings), time=time_ns if has_times else None))
+        await mesh.advance(10)
+        return [gap.reason for gap in (await node.history(routes[node.name], since=time_ns)).gaps]
+
+    mesh = simulated_mesh
+    log = Log()
+    first, second = await mesh.start("first", "second")
+    routes = {name: route(f"{name}/line/numbers", float, retention="1d") for name in ("first", "second")}
+    for node in (first, second):
+        node.source("log", log, into=routes[node.name], failover=True)
+        await mesh.advance(10)
+    assert await read_one(first) == []
+    mesh.kill("first")
+    await mesh.advance(30)
+    repeated = await second.history(routes["second"])
+    assert (repeated.values, [gap.reason for gap in repeated.gaps]) == ([1], ["repeat"])
+    assert await read_one(second) == []
+
+
+async def test_an_offset_that_open_saves_survives_a_kill(simulated_mesh: SimulatedMesh) -> None:
+    class Saving(Log):
+        async def open(self, setup: Setup) -> None:
+            await super().open(setup)
+            await setup.save_offset(b"7")
+            is_saved.set()
+            await asyncio.Future()
+
+    is_saved = asyncio.Event()
+    log = Saving()
+    for _ in range(2):
+        (await simulated_mesh.start("gateway")).source("log", log, into=NUMBERS)
+        await is_saved.wait()
+        is_saved.clear()
+        simulated_mesh.kill("gateway")
+    assert log.opened_at == [0, 7]

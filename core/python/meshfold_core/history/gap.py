@@ -46,7 +46,7 @@ _BECAUSE: Final[dict[GapReason, str]] = {
     "tainted": "they depend on an incomplete result",
     "source": "a source lost or rejected readings",
     "clock_step": "a clock made a large step",
-    "repeat": "a restored or replaced producer, or a full offset, may have lost or repeated events",
+    "repeat": "a restore, replacement, failover or full offset may have lost or repeated events",
     "offline": "a producer was silent for longer than results wait",
     "behind": "a producer was further behind than results wait",
     "retired": "a producer was retired",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, Protocol, TypeAlias, runtime_checkable
 
@@ -92,6 +92,10 @@ class Readings:
     missing: str = ""
 
 
+async def _discard(offset: bytes) -> None:
+    pass
+
+
 @dataclass(frozen=True, slots=True)
 class Setup:
     """The context that a node passes to a connector when it opens it."""
@@ -119,6 +123,8 @@ class Setup:
     budget: MessageBudget = field(default_factory=MessageBudget, repr=False, compare=False)
     #: for a source: whether other nodes may have read further than `offset`
     has_failover: bool = False
+    #: for `Source.open`: commits an offset without readings, before a step that changes the peer's state
+    save_offset: Callable[[bytes], Awaitable[None]] = field(default=_discard, repr=False, compare=False)
     _secrets: set[str] = field(default_factory=set[str], repr=False)
 
     def reveal(self, secret: Secret) -> str:

@@ -31,6 +31,8 @@ class SourceRepeats:
         self._gaps = gaps
         #: When the source had last read all that there was. It is saved with its offset
         self.caught_up_ns = 0
+        #: With failover: when this node has won the election. Another one may have read anything before that
+        self.elected_ns = 0
         self._until_ns = 0
         #: the last message, and how many of its readings have preceded the last one
         self._position: tuple[str, int] | None = None
@@ -86,7 +88,7 @@ class SourceRepeats:
             self._index = self._index + 1 if reading.position == self._position else 0
             self._position = reading.position
             self.digest = digest_of(self._name, reading.position, self._index, time_ns)
-        if not self._until_ns:
+        if not (self._until_ns or self.elected_ns):
             return False
         stored = self._earlier.stored
         if stored is None:
@@ -112,7 +114,7 @@ class SourceRepeats:
             is_doubtful = (
                 stored.may_have(reading.key, time_ns) if self.digest else time_ns <= stored.newest_ns
             )
-        if is_doubtful:
+        if is_doubtful or (self.caught_up_ns if time_ns is None else time_ns) < self.elected_ns:
             at_ns = now_ns + STAMP_NS if time_ns is None else time_ns
             self._gaps.add("repeat", now_ns if time_ns is None else time_ns, at_ns, reading.key)
         return False

@@ -109,6 +109,7 @@ class SourceRunner(ConnectorRunner):
                     self.route,
                     store.offset,
                     has_failover=options.failover,
+                    save_offset=store.save_offset,
                     counters=self._tally,
                     problems=self._problems,
                 )

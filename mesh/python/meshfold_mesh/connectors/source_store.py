@@ -127,6 +127,7 @@ class SourceStore:
         self.qualities = QualityTracker(follows_good=follows_good, good=tags)
         if self._repeats is not None:
             self._repeats.caught_up_ns = self._saved.caught_up_ns
+            self._repeats.elected_ns = SystemClock.wall_ns() if self._options.failover else 0
 
     async def prepare(self, readings: Readings, scope: Scope) -> None:
         """Wait until it knows which of the readings earlier runs have stored."""
@@ -147,6 +148,14 @@ class SourceStore:
             )
         )
         await (await self._submit(readings, ())).wait()
+
+    async def save_offset(self, offset: bytes) -> None:
+        """See `Setup.save_offset`."""
+        # A transaction of the last connection may still be running.
+        async with self._holding():
+            self._saved.offset = offset
+            written = self._committer.write((), {self._key: _SOURCE.encode(self._saved)})
+        await written.wait()
 
     async def save_changes(self, changes: Sequence[QualityChange]) -> None:
         """Publish quality changes. They are saved with the next transaction."""

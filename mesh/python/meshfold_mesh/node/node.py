@@ -382,7 +382,7 @@ class Node:
             have expired. Nothing is stored
         :raises QueueFull: if the outbox is full. Nothing is stored
         :raises TransportTimeout, StoreUnavailable: if the broker does not respond, or is full. The batch may
-            still be stored
+            still be stored. The first batch of a `producer` in this process also needs a voter
         :raises WiringError: if the route has no `retention`, or an argument is invalid
         :raises MeshfoldError: the same errors as `share` and, for a retry, as `history`
         """
@@ -1092,7 +1092,8 @@ class Node:
 
         :param name: the name under which the offset is saved: up to 64 characters from `a-z 0-9 _ -`
         :param failover: run the source on only one of the nodes that declare it, namely the leader of the
-            election `connectors/NAME`. The ids for deduplication remain local to each node
+            election `connectors/NAME`. Offsets and ids remain local to each node, so the backlog that a
+            node reads when it wins may have repeats, and is a gap
         :param linger: the minimum time between two transactions, unless the source has a backlog. A higher
             value saves CPU time. If the route has a higher `linger`, that applies, up to one minute
         :param silent_after: mark a tag as bad if it has no reading for this long. By default there is no such

@@ -35,7 +35,7 @@ _CAUSES: Final = {
     ),
     "source": ("a source lost or rejected readings", ""),
     "clock_step": ("the clock of a producer made a large step", ""),
-    "repeat": ("a restored or replaced producer, or a full offset, may have lost or repeated events", ""),
+    "repeat": ("a restore, replacement, failover or full offset may have lost or repeated events", ""),
     "offline": (
         "a producer was silent for longer than results wait",
         "increase its `offline_max`, or retire it",
