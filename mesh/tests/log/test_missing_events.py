@@ -153,6 +153,31 @@ async def test_a_lost_run_is_missed_until_it_returns_after_many_later_runs(
     assert (handler.counters["dropped"], handler.counters["recovered"]) == ({}, 1)
 
 
+async def test_an_appended_run_that_returns_after_its_loss_was_accepted_is_no_duplicate(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("lost")
+    _, office = await mesh.start("edge", "office")
+    runs = RUNS_MAX + 3
+    ends: list[int] = []
+    for number in range(runs):
+        await (await mesh.restart("edge")).append(COUNTS, [(number, {})])
+        await mesh.stop("edge")
+        ends += [stream.last_seq for stream in disk_of(mesh).streams.values()]
+    (stream,) = disk_of(mesh).streams.values()
+    for seq in range(ends[0], ends[1]):
+        stream.remove(seq + 1)
+    await mesh.advance(40)
+    await mesh.command("route purge --lost --yes")
+    events: list[Event[Any]] = []
+    consume(office, events)
+    await mesh.until(lambda: len(events) == runs - 1)
+    await (await mesh.start("edge")).append(COUNTS, [(runs, {})])
+    await mesh.until(lambda: len(events) > runs)
+    assert sorted(values(events)) == list(range(runs + 1))
+
+
 async def test_expired_events_count_once_if_the_broker_loses_data_before_their_producer_returns(
     simulated_mesh: SimulatedMesh,
 ) -> None:

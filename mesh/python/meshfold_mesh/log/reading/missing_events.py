@@ -73,9 +73,14 @@ class MissingEvents:
         return self._states.get(address)
 
     def awaits_refill(self, route: Route[Any]) -> bool:
-        """Return whether the voters have last reported lost events of a route."""
+        """Return whether the voters have last reported lost events of a route.
+
+        Accepted losses count if no position reveals them, because their events can still return.
+        """
         state = self._states.get(route.address)
-        return state is not None and state.lost_events > 0
+        return state is not None and (
+            state.lost_events > 0 or (state.is_incomplete and state.lacks_positions)
+        )
 
     def routes_in(self, following: FollowResponse) -> list[Route[Any]]:
         """Return the routes of the reader.
