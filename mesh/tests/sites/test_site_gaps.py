@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 import pytest
@@ -151,3 +152,32 @@ async def test_the_history_of_another_site_has_the_gaps_that_a_producer_has_repo
     await store_report(truck, COPIES, WITH_GAPS_SEQ, Report().gap(Gap("source", 1, time.time_ns())).encode())
     await mesh.advance(5)
     assert [gap.reason for gap in (await office.history(COPY)).gaps] == ["source"]
+
+
+@pytest.mark.parametrize("fault", ["revoked", "short journal"])
+async def test_events_that_a_refill_of_a_copy_lacks_are_a_gap_unless_they_were_read(
+    simulated_mesh: SimulatedMesh, fault: str
+) -> None:
+    mesh = simulated_mesh
+    centre = await linked_centre(mesh, 'retention = "20s"' * (fault == "short journal"))
+    office = await centre.start("office")
+    truck, other = await mesh.start("truck-1", "truck-2")
+    early = mf.route("office/tank/early", int, retention="7d")
+    office.pipe(COPY).window(width="1h", aggregate=mf.sum_()).map(int).into(early)
+    await truck.publish(COPIES, 1, until="replicated")
+    await mesh.stop(truck)
+    await mesh.command("node retire truck-1")
+    await mesh.advance(90 if fault == "revoked" else 25)
+    await other.publish(COPIES, 2, until="replicated")
+    centre.wipe_broker()
+    await mesh.advance(20)
+    history = await office.history(COPY)
+    assert (history.values, [gap.reason for gap in history.gaps]) == ([2], ["lost"])
+    await summing(COPY, "1h")(office, asyncio.Event())
+    await mesh.advance(5)
+    await begin_hour(mesh)
+    await other.publish(COPIES, 4, until="replicated")
+    await begin_hour(mesh)
+    assert await wait_for_sums(mesh, office, 2, None) == ["tainted", 4]
+    first = (await office.history(early))[0]
+    assert (first.value, "STATE_PARTIAL" in first.taints) == (3, False)

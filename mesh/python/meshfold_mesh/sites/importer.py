@@ -14,7 +14,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.log import DurableLog, ProducerId, Sections
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, fill_entries, unpack
-from meshfold_mesh.log.reading.home_position import START
+from meshfold_mesh.log.reading.home_position import START, HomeEntry
 from meshfold_mesh.protocol.route_statements import SITE_STATEMENT, RecordStatement
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.protocol.store import DeclareResponse
@@ -245,6 +245,8 @@ class ChannelImporter:
         # Readers deduplicate by the original frames, so the batches of a mirror only need unique numbers.
         producer_id = ProducerId.named("link", os.urandom(8))
         batches = 0
+        if (end_of_loss := self._end_of_loss()) is not None:
+            await self._store_statement(producer_id, declared, end_of_loss)
         while self._declared and channel.delivery == self._delivery:
             if self._replaced_seq > self._released_seq:
                 await self._release_replaced()
@@ -262,6 +264,21 @@ class ChannelImporter:
             batches += await self._store_bundle(batches + 1, bundles, bundle, producer_id, declared)
             working()
 
+    def _end_of_loss(self) -> HomeEntry | None:
+        """Return the first entry of a refill that lacks events. An empty refill has the default one."""
+        channel = self._channel
+        contents = channel.contents
+        if (
+            not contents.lost
+            or contents.purged_seq
+            or channel.skips_values
+            or channel.done > channel.floor.bundles
+        ):
+            return None
+        if channel.done == channel.head.bundles:
+            return HomeEntry()
+        return next(iter(self._journal.bundle(channel, channel.done + 1).home_entries), HomeEntry())
+
     async def _wait(self, producer_id: ProducerId, declared: DeclareResponse) -> None:
         """Wait for bundles. Store a statement without them if readers need one."""
         channel = self._channel
@@ -277,11 +294,18 @@ class ChannelImporter:
                     self.wake.clear()
                     await self.wake.wait()
                 return
+        await self._store_statement(producer_id, declared)
+
+    async def _store_statement(
+        self, producer_id: ProducerId, declared: DeclareResponse, end_of_loss: HomeEntry | None = None
+    ) -> None:
+        channel = self._channel
+        progress = self._progress
         await self._log.wait_for_stamp(self.mirror)
         async with progress.lock(channel):
             own = StoredUntil(channel.done, channel.position, channel.owed)
             statement = progress.statement(channel, own, is_full=True)
-            seqs = await self._append(wrap_statement(statement), producer_id, declared)
+            seqs = await self._append(wrap_statement(statement, end_of_loss), producer_id, declared)
             channel.contents.extend(seqs[-1])
             progress.stored(channel, own, statement)
 

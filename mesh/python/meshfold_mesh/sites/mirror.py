@@ -11,7 +11,7 @@ from typing import Final
 from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.log import Sections
 from meshfold_mesh.log.entry import WITH_GAPS_SEQ, has_gaps, is_progress, unpack
-from meshfold_mesh.log.reading.home_position import Completeness, unpack_entries
+from meshfold_mesh.log.reading.home_position import Completeness, HomeEntry, pack_entries, unpack_entries
 from meshfold_mesh.log.reading.mirrored import MIRRORED_BATCH, MIRRORED_PAYLOADS, MirroredBatch
 from meshfold_mesh.sites.messages import Bundle
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Flags, Header
@@ -34,10 +34,16 @@ def split_frame(frame: bytes) -> tuple[bytes, bytes]:
     return frame[:middle] + (payload and hashlib.sha256(payload).digest()) + frame[-SIGNATURE_BYTES:], payload
 
 
-def wrap_statement(completeness: Completeness) -> Sections:
-    """Return a mirror batch without frames, which is a progress report."""
-    meta = MirroredBatch(b"", [], after_gap=False, completeness=completeness)
-    return Sections(1, 0, MIRRORED_BATCH.encode(meta), MIRRORED_PAYLOADS.encode([]))
+def wrap_statement(completeness: Completeness, end_of_loss: HomeEntry | None = None) -> Sections:
+    """Return a mirror batch without frames, which is a progress report.
+
+    :param end_of_loss: see `MirroredBatch.end_of_loss`
+    """
+    entries = b"" if end_of_loss is None else pack_entries([end_of_loss])
+    meta = MirroredBatch(b"", [], after_gap=bool(entries), entries=entries, completeness=completeness)
+    return Sections(
+        WITH_GAPS_SEQ if entries else 1, 0, MIRRORED_BATCH.encode(meta), MIRRORED_PAYLOADS.encode([])
+    )
 
 
 def ends_between_chunks(bundle: Bundle) -> bool:

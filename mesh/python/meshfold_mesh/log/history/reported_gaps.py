@@ -10,6 +10,7 @@ import msgspec
 from meshfold_core.history.gap import Gap, GapReason
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.selection import Selection
+from meshfold_mesh.log.reading.mirror_losses import MIRROR_LOSSES
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import limit_report, report_gaps, split_key
@@ -52,7 +53,8 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         :param device: what the placeholders of the route stand for
         :raises DecodeError: if it is malformed
         """
-        content = report.meta
+        is_of_mirror = report.producer == MIRROR_LOSSES
+        content = report.reports[0][1] if is_of_mirror else report.meta
         if superseded_ns < NEVER:
             content = limit_report(content, superseded_ns, report.stored_ns)
         for gap in report_gaps(content, report.producer, device):
@@ -69,8 +71,9 @@ class ReportedGaps(msgspec.Struct, array_like=True):
                 and selection.overlaps(gap.since_ns, gap.until_ns)
             ):
                 reason: GapReason = msgspec.convert(_REASONS.get(gap.cause, gap.cause), GapReason)
+                new = _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, own, key, gap.root)
                 self._add(
-                    name, _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, own, key, gap.root)
+                    name, msgspec.structs.replace(new, reason="lost", root=b"") if is_of_mirror else new
                 )
 
     def _add(self, name: bytes, new: _Reported) -> None:

@@ -40,6 +40,7 @@ from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import TURN_FRAMES, Crossing, StoredFrame, StoredFrames
 from meshfold_mesh.log.reading.home_order import HomeOrder, may_need_order
 from meshfold_mesh.log.reading.lost_entries import LostEntries
+from meshfold_mesh.log.reading.mirror_losses import MIRROR_LOSSES, report_of_loss
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.log.reading.site_frames import SiteFrames
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
@@ -403,8 +404,7 @@ class BrokerBatches:
             order.end_site(route)
             return None
         if route.addr.site is not None and not is_from_voter(opened.header):
-            self._take_mirrored(frame, opened, order)
-            return None
+            return self._take_mirrored(frame, opened, order)
         return await self._take_opened(frame, opened)
 
     async def _take_opened(self, frame: StoredFrame, opened: Opened) -> Batch | None:
@@ -423,14 +423,21 @@ class BrokerBatches:
             self._runs.record(frame, opened, batch)
         return self._explained(batch)
 
-    def _take_mirrored(self, frame: StoredFrame, opened: Opened, order: HomeOrder | None) -> None:
-        if (whole := self.deduplicator.whole(frame.route, opened)) is not None:
-            frames, completeness = self._sites.inside(frame, whole)
+    def _take_mirrored(self, frame: StoredFrame, opened: Opened, order: HomeOrder | None) -> Batch | None:
+        if (whole := self.deduplicator.whole(frame.route, opened)) is None:
             if order is not None:
-                frames = order.add(frame, frames, completeness, self.deduplicator.resumable)
-            self._frames.insert(frames)
-        elif order is not None:
-            order.add_chunk(frame)
+                order.add_chunk(frame)
+            return None
+        frames, mirrored = self._sites.inside(frame, whole)
+        if order is not None:
+            frames = order.add(frame, frames, mirrored.completeness, self.deduplicator.resumable)
+        self._frames.insert(frames)
+        if not (self.progress or self.reads_gaps) or (end := mirrored.end_of_loss()) is None:
+            return None
+        offset = self.deduplicator.offset
+        # The link cannot know which entries have survived, or what a reader has read before the loss.
+        has_earlier_events = any(source.startswith(frame.route.addr.tag) for source in offset.sources)
+        return None if has_earlier_events else report_of_loss(offset, frame, end, MIRROR_LOSSES)
 
     def _may_begin_run(self, batch: Batch) -> bool:
         seen = self.deduplicator.offset.sources.get(batch.source)
@@ -458,7 +465,15 @@ class BrokerBatches:
             return self._explained(batch and self._sites.for_mirror(batch, crossing))
         except FrameRejected as error:
             self.reject(error.reason, route.text)
+            return self._report_revoked(frame, crossing) if error.reason == "revoked" else None
+
+    def _report_revoked(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:
+        """Return the gap of a frame that was stored after its revocation, as it is in a refill."""
+        header = Header.parse(frame.data)
+        is_wanted = (self.progress or self.reads_gaps) and header.schema_id not in _WITHOUT_EVENTS
+        if not is_wanted or self.deduplicator.has(frame.route, header):
             return None
+        return report_of_loss(self.deduplicator.offset, frame, crossing.home, crossing.voucher.producer.tag)
 
     def _explained(self, batch: Batch | None) -> Batch | None:
         if batch is None or not self._lasting or (batch.schema_id in _WITHOUT_EVENTS and not batch.missed):

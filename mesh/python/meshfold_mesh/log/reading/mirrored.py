@@ -23,7 +23,8 @@ class MirroredBatch(NamedTuple):
 
     voucher: bytes
     frames: list[bytes]
-    #: Whether the sender dropped earlier events, none of which will still arrive.
+    #: Whether the sender dropped earlier events, none of which will still arrive. In a batch without
+    #: frames: whether the store has lost events before its one entry, and the link cannot refill them.
     after_gap: bool
     #: Whether earlier frames are still to arrive, as with `newest_first`.
     has_overtaken: bool = False
@@ -31,6 +32,13 @@ class MirroredBatch(NamedTuple):
     entries: bytes = b""
     #: A batch may have nothing else, not even a voucher.
     completeness: Completeness = Completeness()
+
+    def end_of_loss(self) -> HomeEntry | None:
+        """Return the entry before which the batch says that events are lost, if it does.
+
+        :raises FrameRejected: if that is malformed
+        """
+        return unpack_entries(self.entries, 1)[0] if self.after_gap and not self.frames else None
 
     def with_entries(self) -> Iterator[tuple[bytes, HomeEntry]]:
         """Yield each frame with its entry at home.

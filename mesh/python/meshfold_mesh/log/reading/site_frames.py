@@ -18,9 +18,8 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, ProducerId, is_for_reader, is_from_voter
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame
-from meshfold_mesh.log.reading.home_position import Completeness
 from meshfold_mesh.log.reading.latest_table import SNAPSHOT_PART, SnapshotPart
-from meshfold_mesh.log.reading.mirrored import unwrap
+from meshfold_mesh.log.reading.mirrored import MirroredBatch, unwrap
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.protocol.producer_groups import group_id
@@ -45,14 +44,14 @@ class SiteFrames:
         #: by the name of a site: `offline_max` of its link
         self._offline_max_ns: dict[str, int] = {}
 
-    def inside(self, outer: StoredFrame, whole: Opened) -> tuple[list[StoredFrame], Completeness]:
-        """Return the original frames in a whole batch of a mirror, and the link's statement.
+    def inside(self, outer: StoredFrame, whole: Opened) -> tuple[list[StoredFrame], MirroredBatch]:
+        """Return the original frames in a whole batch of a mirror, and that batch.
 
         :raises FrameRejected: if it is malformed, or its voucher is invalid or about another route
         """
         mirrored = unwrap(EntryHeader.unwrap(whole.meta)[1], whole.payload)
         if not mirrored.frames:
-            return [], mirrored.completeness
+            return [], mirrored
         voucher = self._vouchers.check(mirrored.voucher)
         address = outer.route.addr
         if voucher.address.site is not None or mirror_of(voucher.address, address.variant).addr != address:
@@ -61,7 +60,7 @@ class SiteFrames:
         frames = [
             outer._replace(data=data, crossing=crossing(home)) for data, home in mirrored.with_entries()
         ]
-        return frames, mirrored.completeness
+        return frames, mirrored
 
     async def open(self, frame: StoredFrame, crossing: Crossing) -> Opened | None:
         """Open an original frame. Return None if this reader does not need it. It waits for the voters.
