@@ -487,7 +487,10 @@ impl Operator for Interval {
     }
 
     fn waiting_for(&self, now: i64) -> Vec<Waiting> {
-        self.watermarks.waiting_for(now)
+        let mut waiting = self.watermarks.waiting_for(now);
+        // Only a left join has results that wait for an input without any events.
+        waiting.retain(|origin| self.is_left || !origin.id.is_local());
+        waiting
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

@@ -143,3 +143,22 @@ def test_a_warning_names_a_few_origins_and_escapes_their_keys() -> None:
     origins = [WaitingOrigin("gateway", "gateway/mqtt/tags", f"tag\n{n}", SINCE_MS_MAX) for n in range(16)]
     text = waiting_problem("office", "total", origins).text
     assert text.count("the key 'tag\\n") == 5 and text.endswith("9000-01-01 00:00 UTC and others")
+
+
+@pytest.mark.slow
+async def test_a_left_join_reports_an_input_that_has_never_had_an_event(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    office, truck = await mesh.start("office", "truck-1")
+    fuel = office.pipe(FUEL.of("truck-1"))
+    fuel.interval_join(LITRES, "1s", mf.value[0], missing="none", idle="3s").into(TOTALS, name="total")
+    fuel.interval_join(LITRES, "1s", max, idle="3s").into(FUEL.of("office"), name="inner")
+    await drive(mesh, 10, truck)
+    (warning,) = await warnings(mesh)
+    assert "total are waiting for a first event on the second input of a left join" in warning
+    assert "node.share" in warning
+    truck.share(LITRES)
+    await drive(mesh, 15, truck)
+    assert not await warnings(mesh)
+    assert await office.history(TOTALS)

@@ -548,10 +548,11 @@ impl Watermarks {
             let overtaken_at = self.state.inputs[known.port].newest.min(now);
             let is_slow = known.advanced_at < since
                 || due < overtaken_at.saturating_sub(self.clock.patience());
+            let is_silent_input = known.port == 1 && known.id == OriginId::local(UNREPORTED);
             if known.watermark < due
                 && due < since
                 && is_slow
-                && !known.id.is_local()
+                && (is_silent_input || !known.id.is_local())
                 && known.id.producer != STORE
             {
                 found.push(known);

@@ -18,6 +18,7 @@ from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.presence.member_subscriber import Membership
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.waiting import (
+    NO_PRODUCER,
     ORIGINS_NAMED_MAX,
     ORIGINS_SHOWN_MAX,
     SINCE_MS_MAX,
@@ -134,7 +135,7 @@ class WaitingOrigins:
         return self._listed[graph][1]
 
     def _name_of(self, producer: bytes) -> str | None:
-        name = self._directory.name_of(producer)
+        name = self._directory.name_of(producer) if any(producer) else NO_PRODUCER
         return self._names.get(producer) if name == producer.hex() else name
 
     async def _look_up(self, producer: bytes) -> None:
@@ -159,4 +160,7 @@ def _origins_of(graph: Graph, now_ns: int) -> list[_Origin]:
     # After a restart, a graph knows a route of a fleet only once that has had an event.
     fleets = [route.text for route in routes if route.placeholders]
     other = fleets[0] if len(fleets) == 1 else "one of its inputs"
-    return [_Origin(texts.get(row[0], other), *row[1:]) for row in origins]
+    return [
+        _Origin(texts.get(row[0], other) if any(row[1]) else "the second input of a left join", *row[1:])
+        for row in origins
+    ]

@@ -12,11 +12,20 @@ from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 
-__all__ = ("ORIGINS_NAMED_MAX", "ORIGINS_SHOWN_MAX", "SINCE_MS_MAX", "WaitingOrigin", "waiting_problem")
+__all__ = (
+    "NO_PRODUCER",
+    "ORIGINS_NAMED_MAX",
+    "ORIGINS_SHOWN_MAX",
+    "SINCE_MS_MAX",
+    "WaitingOrigin",
+    "waiting_problem",
+)
 
 #: The maximum origins that a task reports, and that a warning names.
 ORIGINS_SHOWN_MAX: Final = 16
 ORIGINS_NAMED_MAX: Final = 5
+#: `WaitingOrigin.producer` for the second input of a left join, until that has an origin.
+NO_PRODUCER: Final = "a first event"
 #: The suggested `max_age` is twice the observed age plus this.
 AGE_MARGIN_S: Final = 5
 #: The start of the year 9000, which every platform can format.
@@ -83,4 +92,7 @@ def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOr
             f' max_age="{limit_s}s" for {idle[0].route} or its source'
         )
         fix = advice if len(idle) == len(origins) else f"{advice}. For the others: {fix}"
+    if any(origin.producer == NO_PRODUCER for origin in origins):
+        advice = "start a producer of that input, and have it call node.share; results wait for eight days"
+        fix = advice if len(origins) == 1 else f"{advice}. For the others: {fix}"
     return Problem(ProblemKind.NODE, node, f"{consumer or ''} waiting", text, fix, "warning")
