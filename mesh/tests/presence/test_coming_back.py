@@ -10,7 +10,7 @@ import pytest
 from mesh.tests.support.absences import check_flow, switch_off_for
 from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core import Schema, route
-from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked
+from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked, TransportClosed
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.enrolment import MemberFolder
@@ -193,3 +193,21 @@ async def test_a_member_that_was_away_for_too_long_waits_for_an_approval(
     await mesh.until(lambda: parts_of(edge).policy_sync.is_online, 10)
     await check_flow(mesh, edge, panel)
     assert (await mesh.status()).problems == []
+
+
+async def test_a_voter_with_a_clock_that_is_days_behind_or_an_older_image_is_reported(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    await mesh.start("edge")
+    await mesh.stop("hub")
+    with mesh.set_clock("hub", "-2d"), pytest.raises(TransportClosed, match="check the clock"):
+        await mesh.start("hub")
+    mesh.clone("hub", "image")
+    await mesh.start("hub")
+    await mesh.advance(5)
+    await mesh.stop("hub")
+    await mesh.start("image")
+    await mesh.advance(20)
+    assert "meshfold node decide hub" in str((await mesh.status()).problems)

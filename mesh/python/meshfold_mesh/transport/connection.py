@@ -214,7 +214,7 @@ class NatsConnection:
             if "authorization" in text.lower() and "proxy" not in text:
                 return TransportClosed(
                     f"the server at {where} refuses the login of {self._name}",
-                    fix="renew its credentials, or ask the operator of the mesh",
+                    fix="check the clock, renew its credentials, or ask the operator of the mesh",
                     login=True,
                     address=where,
                     because=text,
