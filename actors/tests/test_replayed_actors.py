@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.actors import Actor, In, Out, Tick
+from meshfold.actors import Actor, In, Out, Tick, template
 from meshfold.core.errors import WiringError
 from meshfold_core.history.history import History
 from meshfold_core.kernel.determinism import LogClock
@@ -81,6 +81,21 @@ def test_the_last_window_passes_an_actor_before_the_next_window_closes(run: str)
 def test_the_timers_of_an_actor_fire_at_their_own_times(run: str) -> None:
     outputs = recording(20).through(lambda graph: graph.connect(RAW, install(graph, Alarm(), run=run)))
     assert [event.time for event in outputs[RESULTS]] == [n * SECOND + SECOND // 2 for n in range(19)]
+
+
+def test_what_delay_and_collect_hold_at_the_end_reaches_the_last_window() -> None:
+    def build(graph: mf.Graph) -> None:
+        net = mf.Network(graph, "net")
+        net.add("double", Double(), run="inline")
+        net.add("delay", template("delay", seconds=5))
+        net.add("collect", template("collect", count=7))
+        net.connect("double.out", "delay.in")
+        net.connect("delay.out", "collect.in")
+        net.start()
+        graph.connect(RAW, net.route("double.sample"))
+        graph.pipe(net.route("collect.out")).map(sum).window(width="1h", aggregate=mf.sum_()).into(TOTALS)
+
+    assert list(recording(20).through(build)[TOTALS].values) == [2 * sum(range(20))]
 
 
 @pytest.mark.parametrize("policy", [None, mf.Retry(3, backoff=60)])

@@ -225,6 +225,27 @@ def test_a_row_without_a_key_meets_those_with_one_only_in_a_cross_join(
     assert seen == expected
 
 
+@pytest.mark.parametrize("part", ["key", "device"])
+@pytest.mark.parametrize("has_part", [(True, False), (False, True), (True, True), (False, False)])
+def test_an_interval_join_fails_once_if_only_one_input_has_keys_or_devices(
+    part: str, has_part: tuple[bool, bool]
+) -> None:
+    graph = Graph()
+    seen: list[Event[int]] = []
+    graph.pipe(LEFT).interval_join(RIGHT, "5ns", value[0], missing="none").into(OUT)
+    graph.observe(OUT, seen.append)
+    is_mismatched = has_part[0] != has_part[1]
+    for time in (0, 100):
+        for r, offset, is_set in zip((LEFT, RIGHT), (1, 50), has_part, strict=True):
+            options: dict[str, Any] = {part: "a"} if is_set else {}
+            graph.publish(r, 1, time=time + offset, **options)
+        count, failures = graph.failures()
+        assert count == is_mismatched
+        assert all("cannot pair its inputs" in str(error) for _, error in failures)
+    graph.finish()
+    assert ["STATE_PARTIAL" in event.taints for event in seen] == [is_mismatched] * 2
+
+
 def planned(left: JoinInput, right: JoinInput, within: str | None = None) -> Callable[[Graph], object]:
     return lambda graph: graph.shapes.plan_join("plan", left, right, within=within).install(SUM, OUT)
 

@@ -269,6 +269,7 @@ async def test_status_names_a_producer_whose_events_lack_the_device_for_an_inter
     mesh = simulated_mesh
     routes = [mf.route(f"truck-{number}/gps/km", float, retention="1d") for number in (1, 2)]
     tracker, *trucks = await mesh.start("tracker", "truck-1", "truck-2")
+    mesh.allow_failures("cannot pair its inputs")
     tracker.pipe(routes[0]).interval_join(routes[1], "1m", max).into(RESULTS)
     for truck, route, device in zip(trucks, routes, devices, strict=True):
         await truck.publish(route, 1.0, device=device, key="trip", until="broker")
@@ -284,9 +285,12 @@ async def test_status_names_a_producer_whose_events_lack_the_key_for_an_interval
     mesh = simulated_mesh
     routes = [mf.route(f"truck-{number}/gps/km", float, retention="1d") for number in (1, 2)]
     tracker, *trucks = await mesh.start("tracker", "truck-1", "truck-2")
+    mesh.allow_failures("cannot pair its inputs")
     tracker.pipe(routes[0]).interval_join(routes[1], "1m", max).into(RESULTS)
     for truck, route, key in zip(trucks, routes, keys, strict=True):
         await truck.publish(route, 1.0, key=key, until="broker")
     await mesh.advance(5)
     expected = [trucks[keys.index(None)].name] if keys.count(None) == 1 else []
     assert await named(mesh, "sends events without a key") == set(expected)
+    (row,) = (await mesh.command("consumer ls --json", check=False)).json["consumers"]
+    assert row["dead"] == len(expected)

@@ -73,6 +73,7 @@ async def test_an_event_whose_outputs_fit_no_commit_becomes_a_dead_letter(plant:
     await plant.store([1, 2, 7, 3])
     await plant.workers(failover_pipeline(build, state_bytes=2**20))
     await plant.has([2, 4, 6])
+    assert "dead letter" in str(await plant.mesh.status())
     assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
 
 
@@ -107,6 +108,24 @@ async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_l
     # The first crash was in a step of several events.
     assert len(crashes) == 4
     assert "crashed 3 times" in (await plant.dead_letters())[0]["reason"]
+
+
+async def test_a_by_function_that_ends_its_process_stops_the_consumer_until_it_is_fixed(plant: Plant) -> None:
+    def crash_at_3(number: int) -> int:
+        if number == 3:
+            plant.mesh.kill("w1")
+            threading.Event().wait()
+        return number
+
+    await plant.workers(lambda node: node.pipeline("sums", by=crash_at_3, partitions=1)(doubling()))
+    await plant.store([0])
+    await plant.has([0])
+    await plant.store(range(1, 5))
+    await plant.mesh.advance(30)
+    problems = str((await plant.mesh.status()).problems)
+    assert "no node is known to run sums" in problems and "w1 is silent: check its process" in problems
+    await plant.deploy(lambda node: node.pipeline("sums", by=int, partitions=1)(doubling()))
+    await plant.has([0, 2, 4, 6, 8])
 
 
 async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plant) -> None:

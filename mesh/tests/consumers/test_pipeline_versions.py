@@ -6,6 +6,7 @@ Each test is a row of docs/reference/compatibility.md.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -248,3 +249,31 @@ async def test_an_event_of_a_newer_schema_waits_for_its_program_or_for_the_rollb
     assert (await mesh.command(f"consumer redrive sums --event {letter['event']}", check=False)).code == 1
     assert (await mesh.command("consumer discard sums --yes --json")).json["discarded"] == 1
     await plant.is_well()
+
+
+@dataclass
+class Sample:
+    number: int
+
+
+async def test_status_names_a_class_of_a_saved_state_that_no_longer_exists(
+    plant: Plant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build(graph: Graph) -> None:
+        samples = graph.pipe(NUMBERS).scan(lambda all_, number: [*all_, Sample(number)], list[Any]())
+        samples.map(len).into(RESULTS)
+
+    plant.mesh.allow_failures("Sample")
+    await plant.store([1])
+    await plant.workers(failover_pipeline(build))
+    await plant.has([1])
+    await plant.mesh.stop("w1")
+    with monkeypatch.context() as patch:
+        patch.delitem(globals(), "Sample")
+        await plant.mesh.start("w1")
+        await plant.store([2])
+        await plant.mesh.advance(5)
+        problems = str((await plant.mesh.status()).problems)
+        assert "Sample" in problems and "reset_state" in problems
+    await plant.mesh.restart("w1")
+    await plant.has([1, 2])

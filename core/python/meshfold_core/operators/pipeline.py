@@ -1370,7 +1370,8 @@ class Pipeline(Generic[T, End]):
         Each pair is emitted once, with the later of its two timestamps, regardless of which value arrived
         last. A value is late if it is more than `within + grace` behind the watermark of its origin. Values
         are buffered until the watermark of their key has passed them on both sides; see `window`. The absence
-        of a key counts as one key.
+        of a key counts as one key. If only one input has had keys, or devices, the join reports one failure,
+        and taints its results without a match `STATE_PARTIAL`.
 
         >>> operator = graph.pipe(celsius).interval_join(offset, "1us", max).into(mirror)
         >>> event = graph.publish(celsius, 21.0, time=5_000, key="north")
