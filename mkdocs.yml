@@ -75,7 +75,6 @@ nav:
           - guide/elections.md
       - Connect other systems:
           - guide/connectors.md
-          - guide/messages.md
           - guide/sensors.md
           - recipes/devices.md
           - recipes/connectors.md
@@ -124,8 +123,13 @@ nav:
       - reference/chart-values.md
       - reference/durable-routes.md
       - reference/consumers.md
+      - reference/event-time.md
       - reference/compatibility.md
+      - reference/lazy-payloads.md
+      - reference/write-requests.md
       - reference/connectors.md
+      - reference/messages.md
+      - reference/http-api.md
       - reference/links.md
       - reference/metrics.md
       - reference/state-directory.md

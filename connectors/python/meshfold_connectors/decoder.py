@@ -30,7 +30,7 @@ NAMED_MAX: Final = 16
 class MessageDecoder:
     """The decoder of one source. A malformed message gets the quality `refused`.
 
-    :param fields: the expressions that select the readings of a message. See `docs/guide/messages.md`
+    :param fields: the expressions that select the readings of a message. See `docs/reference/messages.md`
     :param separator: the character between the parts of a topic
     :raises ConfigError: if `fields` is invalid
     """

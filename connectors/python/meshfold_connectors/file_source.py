@@ -66,7 +66,7 @@ class FileSource:
         most 4,096 files may match
     :param format: with `lines`, each line is a message, such as a document of JSON Lines. With `csv`, each
         record (RFC 4180) is an object with the names of the header. A row can have up to 1 MiB
-    :param fields: expressions that filter and convert rows into readings. See `docs/guide/messages.md`.
+    :param fields: expressions that filter and convert rows into readings. See `docs/reference/messages.md`.
         `topic` has the parts of the file's path within the folder. By default, the whole row is the value
     :param key: the default key of the readings
     :param every: the interval at which it looks for changes, in seconds or as a string such as `"500ms"`

@@ -65,7 +65,7 @@ class HttpSource:
     :param url: `http://` or `https://`, with a path and a query
     :param every: the polling interval, in seconds or as a string such as `"500ms"`
     :param fields: expressions that split, filter and convert a body into readings. See
-        `docs/guide/messages.md`. By default, the whole body is the value
+        `docs/reference/messages.md`. By default, the whole body is the value
     :param key: the default key of the readings
     :param method: the method of each request. In a gateway file, POST needs `write` in the allow list
     :param body: the body of each request, which is JSON unless `headers` says otherwise

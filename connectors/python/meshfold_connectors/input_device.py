@@ -56,7 +56,7 @@ class InputDevice:
     :param keymap: for a scanner without the US layout, the characters of the keys that differ: without a
         modifier, with Shift, and optionally with AltGr. An example is `{"KEY_Y": "zZ", "KEY_Q": "qQ@"}`
     :param key: the key of every line
-    :param fields: expressions that filter and convert messages into readings. See `docs/guide/messages.md`.
+    :param fields: expressions that select the readings of a message. See `docs/reference/messages.md`.
         `message_key` is the name of the code
     :param grab: keep the input from all other programs, so that a scan is not typed into a terminal. A probe
         never does that

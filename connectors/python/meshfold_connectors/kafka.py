@@ -153,7 +153,7 @@ class KafkaSource:
     :param url: one bootstrap server or a list of them, as `kafka://USER@HOST:PORT`, or `kafkas://` for TLS
     :param topics: the names of the topics
     :param fields: expressions that split, filter and convert messages into readings. See
-        `docs/guide/messages.md`. By default, the whole message is the value
+        `docs/reference/messages.md`. By default, the whole message is the value
     :param group: the consumer group, which no other consumer may use. None derives it from the names of the
         node and the source
     :param password: the SASL password of the user in the URL

@@ -91,7 +91,7 @@ class MqttSource:
     :param url: `mqtt://USER@HOST:PORT`, or `mqtts://` for TLS
     :param topics: the topic filters, which must not overlap
     :param fields: expressions that split, filter and convert messages into readings. See
-        `docs/guide/messages.md`. By default, the whole message is the value
+        `docs/reference/messages.md`. By default, the whole message is the value
     :param sparkplug: decode Sparkplug B. Each filter must include all messages of an edge node, as
         `spBv1.0/GROUP/#` and `spBv1.0/GROUP/+/NODE/#` do
     :param retained: whether to ingest retained messages when a filter is first subscribed. They are

@@ -135,7 +135,7 @@ class NatsSource:
     :param subject: the subject to read, which may contain wildcards
     :param stream: the JetStream stream that stores the subject
     :param fields: expressions that split, filter and convert messages into readings. See
-        `docs/guide/messages.md`. By default, the whole message is the value
+        `docs/reference/messages.md`. By default, the whole message is the value
     :param password: the password of the user in the URL
     :param token: an authentication token, as an alternative to a user and a password
     :param tls: the certificates for a `tls://` URL

@@ -47,7 +47,7 @@ class SerialLines:
     :param end: the line terminator. With the default, a carriage return before it is also removed
     :param key: the key of every reading
     :param fields: expressions that split, filter and convert messages into readings. See
-        `docs/guide/messages.md`. By default, the whole message is the value
+        `docs/reference/messages.md`. By default, the whole message is the value
     :param parity: `N`, `E` or `O`. With parity, a line that contains a corrupted byte or a zero byte gets the
         quality `refused`
     :raises ConfigError: if an argument is invalid

@@ -55,7 +55,7 @@ class _Fields(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MessageFields:
-    """The parsed expressions of a decoder. `docs/guide/messages.md` describes them.
+    """The parsed expressions of a decoder. `docs/reference/messages.md` describes them.
 
     :param separator: the character between the parts of a topic
     :raises WiringError: if a setting is unknown or an expression is invalid
