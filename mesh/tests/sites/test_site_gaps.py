@@ -181,3 +181,22 @@ async def test_events_that_a_refill_of_a_copy_lacks_are_a_gap_unless_they_were_r
     assert await wait_for_sums(mesh, office, 2, None) == ["tainted", 4]
     first = (await office.history(early))[0]
     assert (first.value, "STATE_PARTIAL" in first.taints) == (3, False)
+
+
+async def test_the_history_of_another_site_has_a_gap_for_a_run_that_the_link_has_lost(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    centre = await linked_centre(mesh, 'retention = "10m"')
+    office = await centre.start("office")
+    first = await (await mesh.start("truck-1")).publish(COPIES, 1, until="replicated")
+    await centre.stop("link-1")
+    lost = await (await mesh.restart("truck-1")).publish(COPIES, 2, until="broker")
+    await mesh.advance(5)
+    await pass_minutes(mesh, 15)
+    await centre.start("link-1")
+    for litres in (3, 4):
+        await (await mesh.restart("truck-1")).publish(COPIES, litres, until="replicated")
+    history = await office.history(COPY)
+    assert history.values == [1, 3, 4]
+    assert [(gap.reason, gap.since, gap.until) for gap in history.gaps] == [("lost", first.time, lost.time)]

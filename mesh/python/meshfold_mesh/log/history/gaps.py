@@ -62,6 +62,8 @@ class HistoryGaps(msgspec.Struct, array_like=True):
     #: superseded, and the last time of the others.
     superseded: dict[str, tuple[Int64, Int64]] = {}
     current_ns: dict[str, Int64] = {}
+    #: By the text of another site's route: the times of all events that a link has lost between two runs.
+    dropped: dict[str, tuple[Int64, Int64]] = {}
 
     def record_version(self, batch: Batch, superseded_ns: int) -> None:
         """Record whether a batch of another site is superseded. A link may never bring its replacement."""
@@ -84,7 +86,18 @@ class HistoryGaps(msgspec.Struct, array_like=True):
             span.last_seq = last.seq
             span.last_ns = last.time
         self._record_entry(batch.route, batch.seq, first_ns)
+        if batch.gaps and batch.loss_reason == "site_expired":
+            self._record_dropped(batch)
         self._add(batch.route, batch.producer + batch.incarnation, span)
+
+    def _record_dropped(self, batch: Batch) -> None:
+        route = batch.route.text
+        runs = self.runs.get(route, {})
+        ends_ns = [spans[-1].last_ns for run, spans in runs.items() if run.startswith(batch.producer)]
+        lost_ns = [gap.until_ns for gap in batch.gaps if gap.cause == "lost" and gap.until_ns is not None]
+        if ends_ns and lost_ns and batch.producer + batch.incarnation not in runs:
+            times_ns = [max(ends_ns), *lost_ns, *self.dropped.get(route, ())]
+            self.dropped[route] = min(times_ns), max(times_ns)
 
     def record_unreadable(self, route: Route[Any], header: Header) -> None:
         """Record a frame whose key this node does not get."""
@@ -160,6 +173,7 @@ class HistoryGaps(msgspec.Struct, array_like=True):
             if since_ns:
                 yield Gap(route, "no_key", None, None, since_ns)
         yield from self._unreplaced()
+        yield from (Gap(route, "lost", None, *times_ns) for route, times_ns in self.dropped.items())
         for route, unusable in self.unusable.items():
             yield Gap(route, "schema", *unusable)
         lost = Counter({Address.parse(text).short: state.lost_events for text, state in states.items()})
