@@ -190,5 +190,6 @@ nav:
       - contributing/parity.md
       - contributing/security-claims.md
       - contributing/hostile.md
+      - contributing/test-coverage.md
       - contributing/long-runs.md
       - contributing/cryptography-speed.md
