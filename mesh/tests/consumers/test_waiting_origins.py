@@ -151,14 +151,15 @@ async def test_a_left_join_reports_an_input_that_has_never_had_an_event(
 ) -> None:
     mesh = simulated_mesh
     office, truck = await mesh.start("office", "truck-1")
-    fuel = office.pipe(FUEL.of("truck-1"))
+    fuel = office.pipe(FUEL)
     fuel.interval_join(LITRES, "1s", mf.value[0], missing="none", idle="3s").into(TOTALS, name="total")
-    fuel.interval_join(LITRES, "1s", max, idle="3s").into(FUEL.of("office"), name="inner")
+    fuel.interval_join(LITRES, "1s", max, idle="3s").into(mf.route("office/fuel/pairs", float))
     await drive(mesh, 10, truck)
     (warning,) = await warnings(mesh)
     assert "total are waiting for a first event on the second input of a left join" in warning
-    assert "node.share" in warning
-    truck.share(LITRES)
-    await drive(mesh, 15, truck)
+    assert "publish an event" in warning
+    for _ in range(5):
+        await truck.publish(LITRES, 1.0, device="truck-1")
+        await drive(mesh, 1, truck)
     assert not await warnings(mesh)
     assert await office.history(TOTALS)

@@ -93,6 +93,6 @@ def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOr
         )
         fix = advice if len(idle) == len(origins) else f"{advice}. For the others: {fix}"
     if any(origin.producer == NO_PRODUCER for origin in origins):
-        advice = "start a producer of that input, and have it call node.share; results wait for eight days"
+        advice = "publish an event on that input; without one, results wait for eight days"
         fix = advice if len(origins) == 1 else f"{advice}. For the others: {fix}"
     return Problem(ProblemKind.NODE, node, f"{consumer or ''} waiting", text, fix, "warning")
