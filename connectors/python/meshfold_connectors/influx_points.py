@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import re
-from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import Rejected
 from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
@@ -189,7 +189,7 @@ class RecentResults:
 
     def __init__(self) -> None:
         #: the point of a provisional result, or None once it is final
-        self._points: OrderedDict[tuple[bytes, ResultKey], Point | None] = OrderedDict()
+        self._points: BoundedDict[tuple[bytes, ResultKey], Point | None] = BoundedDict(RECENT_RESULTS)
 
     def is_outdated(self, event: Event[Any]) -> bool:
         """Return whether an event is a provisional update of a result that is already final."""
@@ -198,10 +198,8 @@ class RecentResults:
     def add(self, event: Event[Any], point: Point) -> Point | None:
         """Record a result. Return its earlier point if this one does not overwrite all its fields."""
         key = event.producer, result_key(event)
-        earlier = self._points.pop(key, None)
+        earlier = self._points.get(key)
         self._points[key] = point if event.provisional else None
-        if len(self._points) > RECENT_RESULTS:
-            self._points.popitem(last=False)
         if earlier is None or (
             earlier.series == point.series and earlier.fields.keys() <= point.fields.keys()
         ):

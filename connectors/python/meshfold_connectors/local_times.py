@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.ports.connectors import Reading
 
 __all__ = ("LocalTimes",)
@@ -62,7 +63,7 @@ class LocalTimes:
     def __init__(self) -> None:
         # Both are by the hash of the topic and the key, which can be long.
         self._pending: dict[int, list[_Candidates]] = {}
-        self._histories: dict[int, _History] = {}
+        self._histories: BoundedDict[int, _History] = BoundedDict(KEYS_MAX)
 
     def add(self, reading: Reading, topic: str, distance_ns: int, arrival_ns: int) -> None:
         """Add a reading whose time is the occurrence that is closer to its arrival.
@@ -78,8 +79,6 @@ class LocalTimes:
         while self._pending:
             key, readings = self._pending.popitem()
             self._histories[key] = _resolve(readings, self._histories.pop(key, _History()))
-            if len(self._histories) > KEYS_MAX:
-                del self._histories[next(iter(self._histories))]
 
 
 def _resolve(readings: Sequence[_Candidates], history: _History) -> _History:

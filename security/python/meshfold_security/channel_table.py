@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_security.channel import REQUEST_HEADER, Channel
 from meshfold_security.freshness import CLOCK_MS_MAX
 from meshfold_security.keys import NodeKeys, verify
@@ -41,7 +42,7 @@ class ChannelTable:
 
     def __init__(self, started_ms: int) -> None:
         #: for our requests by the peer's tag, and for those of others by id; oldest first
-        self._outgoing: dict[bytes, Channel] = {}
+        self._outgoing: BoundedDict[bytes, Channel] = BoundedDict(CHANNELS_MAX)
         self._incoming: dict[bytes, Channel] = {}
         self._from: dict[bytes, list[Channel]] = {}
         #: the last time at which a channel may have been used that is unknown now
@@ -54,10 +55,7 @@ class ChannelTable:
 
     def add_outgoing(self, channel: Channel) -> None:
         """Use a channel for requests to its peer."""
-        self._outgoing.pop(channel.peer, None)
         self._outgoing[channel.peer] = channel
-        if len(self._outgoing) > CHANNELS_MAX:
-            del self._outgoing[next(iter(self._outgoing))]
 
     def drop_outgoing(self, channel: Channel) -> None:
         """Send no more requests on a channel."""

@@ -7,9 +7,9 @@ and consumes no tokens.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected
 from meshfold_core.ports.access import Decision
 from meshfold_security.caveat import CaveatKind
@@ -24,7 +24,7 @@ class GrantRateLimiter:
 
     def __init__(self) -> None:
         #: (grant hash, kind) -> (left, at in ns)
-        self._buckets: OrderedDict[tuple[bytes, int], tuple[float, int]] = OrderedDict()
+        self._buckets: BoundedDict[tuple[bytes, int], tuple[float, int]] = BoundedDict(BUCKETS_MAX)
 
     def spend(self, decision: Decision, *, events: int, size_bytes: int, now_ns: int) -> None:
         """Take `events` and `size_bytes` from the buckets of the grant that allowed the frame.
@@ -47,7 +47,4 @@ class GrantRateLimiter:
                 raise FrameRejected("limit", f"the grant limits {CaveatKind(kind).name} to {limit}")
             taken.append(((decision.grant, kind), (left - wanted, now_ns)))
         for key, bucket in taken:
-            self._buckets.pop(key, None)
             self._buckets[key] = bucket
-        while len(self._buckets) > BUCKETS_MAX:
-            self._buckets.popitem(last=False)

@@ -13,11 +13,11 @@ Invariants:
 from __future__ import annotations
 
 import hashlib
-from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.budget import Budget, Limit
 from meshfold_core.errors import FrameRejected, GrantDenied, GrantExpired, GrantRevoked
 from meshfold_core.model.address import Address
@@ -94,7 +94,7 @@ class GrantStore:
         self._decided = decided
         self._grants: dict[bytes, dict[bytes, Grant]] = {}
         self._decisions: dict[tuple[bytes, int, str], tuple[Decision, int]] = {}
-        self._refused: OrderedDict[bytes, tuple[bytes, FrameRejected]] = OrderedDict()
+        self._refused: BoundedDict[bytes, tuple[bytes, FrameRejected]] = BoundedDict(REFUSED_MAX)
         self.policy = Policy(0, frozenset())
         self._issuer_expiries: Mapping[bytes, int] = {}
         #: how many grants had their signatures checked
@@ -105,7 +105,6 @@ class GrantStore:
         """Assert the limits, and that no cached permission outlasts its grant."""
         assert len(self._grants) <= HOLDERS_MAX, "too many holders"
         assert len(self._decisions) <= DECISIONS_MAX, "too many cached decisions"
-        assert len(self._refused) <= REFUSED_MAX, "too many rejected grants"
         for tag, held in self._grants.items():
             assert 0 < len(held) <= GRANTS_EACH_MAX, f"a holder has {len(held)} grants"
             assert all(grant.tag == tag for grant in held.values()), "a node has the grant of another"
@@ -178,8 +177,6 @@ class GrantStore:
         except FrameRejected as error:
             if error.reason in _PERMANENT_REASONS:
                 self._refused[name] = grant.tag, error
-                if len(self._refused) > REFUSED_MAX:
-                    self._refused.popitem(last=False)
             raise
 
     def _evictable(self, held: dict[bytes, Grant]) -> list[bytes]:

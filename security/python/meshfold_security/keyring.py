@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.address import Address
 from meshfold_security.codec import Reader
@@ -51,7 +52,7 @@ class Keyring(ForkGuarded):
         self._identity = identity
         self._slots: dict[Slot, bytes] = {}
         #: keys of single routes for earlier epochs, for stored frames; live frames are never opened with them
-        self._past: dict[Slot, bytes] = {}
+        self._past: BoundedDict[Slot, bytes] = BoundedDict(PAST_MAX)
         self._cache: dict[tuple[str, str, Vector], tuple[bytes, bytes]] = {}
         #: for stored frames; it is separate, because it has keys of earlier epochs too
         self._recorded: dict[tuple[str, str, Vector], tuple[bytes, bytes]] = {}
@@ -237,8 +238,6 @@ class Keyring(ForkGuarded):
         self.check_fork()
         if not self.is_shredded(address, vector):
             self._past.update({(key_class, address.tokens, vector): key for key_class, key in keys.items()})
-        while len(self._past) > PAST_MAX:
-            del self._past[next(iter(self._past))]
 
     def is_shredded(self, address: Address, vector: Vector) -> bool:
         """Return whether the policy says that an epoch of a route was shredded."""

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from meshfold_actors.design.member import DEAD_LETTERS, Member
 from meshfold_actors.report import REPORT, NetworkEvent, clear_retry, report_retry, report_stop
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.kernel.consumer_hooks import FailedTick
 from meshfold_core.kernel.kernel import hooks_of
 from meshfold_core.model.failure_policy import (
@@ -46,7 +47,7 @@ class Supervisor:
             policies = chain(DeadLetter() if self._reads_streams else hooks.retry)
         self._escalation = Escalation(policies)
         #: by tick: the attempts that ended to wait for a payload, which the policy does not count
-        self._waits: dict[str, int] = {}
+        self._waits: BoundedDict[str, int] = BoundedDict(WAITING_TICKS_MAX)
 
     def settle(self, tick: Tick[Any], ending: TickOutcome | None, error: BaseException | None = None) -> bool:
         """Commit a tick, or handle its failure. Return whether the actor has to restart.
@@ -75,8 +76,6 @@ class Supervisor:
         step = self._step
         assert step.fetches is not None and self._hooks is not None
         self._waits[tick.id] = self._waits.pop(tick.id, 0) + 1
-        if len(self._waits) > WAITING_TICKS_MAX:
-            del self._waits[next(iter(self._waits))]
         step.reject(tick, "retry", round(step.fetches.next_pause_s() * 1e9))
         self._hooks.announce_change()
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from starlette.requests import Request
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.browser_checks import host_name, is_loopback
 from meshfold_core.errors import GrantDenied
 from meshfold_mesh.node import Node
@@ -38,7 +39,7 @@ class Access:
         self._new_producers = authenticator.budget(API_PRODUCERS)
         #: the party that was charged for each resource
         self._holders: dict[str, str] = {}
-        self._producers: dict[str, dict[str, None]] = {}
+        self._producers: dict[str, BoundedDict[str, None]] = {}
 
     async def authenticate(self, request: Request) -> TokenPrincipal:
         """Return the principal of a request. It raises the errors of `NodeTokens.authenticate`."""
@@ -94,9 +95,7 @@ class Access:
             self._producers = {
                 name: ids for name, ids in self._producers.items() if self._tokens.has_token(name)
             }
-        known = self._producers.setdefault(principal.name, {})
+        known = self._producers.setdefault(principal.name, BoundedDict(PRODUCERS_MAX))
         if producer not in known:
             self._new_producers.charge(principal.name)
-        known[producer] = known.pop(producer, None)
-        if len(known) > PRODUCERS_MAX:
-            del known[next(iter(known))]
+        known[producer] = None

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
+
 __all__ = ("KINDS_MAX", "ExceptionLog", "RecordedException", "Redact", "clipped")
 
 #: The maximum number of exception kinds. A new kind evicts the least recently raised one.
@@ -42,7 +44,7 @@ class ExceptionLog:
     """Counts exceptions by kind. Use it in one thread."""
 
     def __init__(self) -> None:
-        self._kinds: dict[tuple[str, str, str], RecordedException] = {}
+        self._kinds: BoundedDict[tuple[str, str, str], RecordedException] = BoundedDict(KINDS_MAX)
         #: the total number recorded, including evicted kinds
         self.count = 0
 
@@ -54,8 +56,6 @@ class ExceptionLog:
         key = (source, type(error).__qualname__, _place_of(error))
         noted = self._kinds.pop(key, None) or RecordedException(clipped(source))
         self._kinds[key] = noted
-        if len(self._kinds) > KINDS_MAX:
-            del self._kinds[next(iter(self._kinds))]
         self.count += 1
         noted.count += 1
         noted.raised_s = now_s

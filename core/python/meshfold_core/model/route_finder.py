@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route
@@ -21,7 +22,7 @@ class RouteFinder:
     def __init__(self, routes: Iterable[Route[Any]]) -> None:
         self._given = {route.address: route for route in routes}
         self._patterns = [route for route in self._given.values() if route.placeholders]
-        self._matched: dict[str, Route[Any]] = {}
+        self._matched: BoundedDict[str, Route[Any]] = BoundedDict(MATCHED_MAX)
         self._pattern_of: dict[str, Route[Any]] = {}
 
     def get(self, address: str) -> Route[Any] | None:
@@ -43,8 +44,6 @@ class RouteFinder:
         pattern = next((route for route in self._patterns if route.addr.covers(address)), None)
         if pattern is None or address.text != text:
             return None
-        if len(self._matched) >= MATCHED_MAX:
-            del self._matched[next(iter(self._matched))]
         route = self._matched[text] = pattern.at(address)
         return route
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
@@ -122,7 +123,7 @@ class Bridges:
         #: The servers that accept write requests on the shared request routes.
         self.write_servers: dict[str, WriteServer] = {}
         #: Routes to which this node has sent write requests, most recent last.
-        self._written: dict[str, Address] = {}
+        self._written: BoundedDict[str, Address] = BoundedDict(WRITTEN_MAX)
         #: The route uses at the time when the node began to stop.
         self._final_uses: list[str] | None = None
 
@@ -212,10 +213,8 @@ class Bridges:
 
     def add_written(self, address: Address) -> bool:
         """Record that this node writes to a route of another node. Return whether that is new."""
-        known = self._written.pop(address.text, None)
+        known = self._written.get(address.text)
         self._written[address.text] = address
-        if len(self._written) > WRITTEN_MAX:
-            del self._written[next(iter(self._written))]
         if known is None:
             self.uses_changed()
         return known is None

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.budget import Budget, BudgetPolicy, Limit
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.protocol.limits import LINK_LIMITS, ROLE_LIMITS
@@ -37,7 +37,7 @@ class Budgets(BudgetPolicy):
         self._raised: Callable[[], tuple[RaisedBudget, ...]] = tuple
         self._shared: dict[Limit, Budget] = {}
         #: by party and name of the limit
-        self._recent: OrderedDict[tuple[str, str], _Excess] = OrderedDict()
+        self._recent: BoundedDict[tuple[str, str], _Excess] = BoundedDict(REPORTED_MAX)
 
     def follow(self, raised: Callable[[], tuple[RaisedBudget, ...]]) -> None:
         """Read the raised budgets from the current policy."""
@@ -79,10 +79,7 @@ class Budgets(BudgetPolicy):
 
     def on_exceeded(self, limit: Limit, party: str, text: str) -> None:
         """Name the party in `problems`."""
-        self._recent.pop((party, limit.name), None)
         self._recent[party, limit.name] = _Excess(text, self.advice(limit), self._clock.mono_ms())
-        if len(self._recent) > REPORTED_MAX:
-            self._recent.popitem(last=False)
 
     def problems(self) -> Iterator[Problem]:
         """Yield a warning for each budget that a party has exceeded within `REPORTED_MS`."""

@@ -14,6 +14,7 @@ from typing import Protocol
 
 from msgspec import structs
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.base.clocks import HybridClock
@@ -88,7 +89,7 @@ class Directory:
     """
 
     def __init__(self, trust: Trust, clock: HybridClock) -> None:
-        self._foreign: dict[bytes, str] = {}
+        self._foreign: BoundedDict[bytes, str] = BoundedDict(FOREIGN_MAX)
         self.trust = trust
         #: when each issuer expires, as Unix time in milliseconds, by each of its two keys. `KnownVoters` sets
         #: it
@@ -215,8 +216,6 @@ class Directory:
     def record_foreign(self, producer: Identity, site: str) -> None:
         """Remember the name of a producer of another site. It does not become a member."""
         self._foreign[producer.tag] = f"{producer.name}@{site}"
-        if len(self._foreign) > FOREIGN_MAX:
-            del self._foreign[next(iter(self._foreign))]
 
     def name_of(self, tag: bytes) -> str:
         """Return the name of a node, or the hex of its tag if it is not known."""

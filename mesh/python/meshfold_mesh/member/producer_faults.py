@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.graph import Graph
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.directory import Directory
@@ -54,15 +54,12 @@ class ProducerFaults:
         #: Returns the name of a producer by its tag.
         self.name_of = directory.name_of
         #: by kind and producer: the route and the time of its last such fault
-        self._recorded: dict[str, OrderedDict[bytes, tuple[str, int]]] = {}
+        self._recorded: dict[str, BoundedDict[bytes, tuple[str, int]]] = {}
 
     def record(self, producer: bytes, kind: Literal["invalid", "fields"], route: str) -> None:
         """Record that a value has failed validation, or that a sink has omitted some of its fields."""
-        recorded = self._recorded.setdefault(kind, OrderedDict())
+        recorded = self._recorded.setdefault(kind, BoundedDict(REPORTED_MAX))
         recorded[producer] = (route, self._clock.mono_ns())
-        recorded.move_to_end(producer)
-        if len(recorded) > REPORTED_MAX:
-            recorded.popitem(last=False)
 
     def problems(self, graphs: Iterable[Graph]) -> list[Problem]:
         """Return one warning for each producer and kind of fault."""

@@ -10,12 +10,12 @@ contains the permission that allowed it.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.budget import Budget, Limit
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
@@ -93,7 +93,7 @@ class RouteClaims:
         self._refused = Budget(DENIED, mono_ns)
         self._checked = Budget(CHECKED, mono_ns)
         #: by node, in least-recently-used order
-        self._known: OrderedDict[bytes, _Known] = OrderedDict()
+        self._known: BoundedDict[bytes, _Known] = BoundedDict(KNOWN_NODES_MAX)
 
     def owned(self, owner: Identity, addresses: Iterable[str]) -> list[str]:
         """Return the routes that the node holds a grant to own.
@@ -127,8 +127,6 @@ class RouteClaims:
             frozenset(permission for grant in self._book.grants_of(tag) for permission in grant.capabilities)
         )
         self._known[tag] = known
-        if len(self._known) > KNOWN_NODES_MAX:
-            self._known.popitem(last=False)
         return known
 
     def _granted(self, node: Identity, claims: Iterable[RouteUse]) -> Iterator[RouteUse]:

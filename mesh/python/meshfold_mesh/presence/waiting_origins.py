@@ -9,6 +9,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.graph import Graph
@@ -58,7 +59,7 @@ class WaitingOrigins:
         self._discovery = discovery
         self._listed: WeakKeyDictionary[Graph, tuple[int, list[_Origin]]] = WeakKeyDictionary()
         #: the producers that the directory does not know
-        self._names: dict[bytes, str] = {}
+        self._names: BoundedDict[bytes, str] = BoundedDict(NAMES_MAX)
 
     async def of(self, graphs: Iterable[Graph], except_of: Container[str] = ()) -> list[WaitingOrigin]:
         """Return the origins that any of the graphs waits for, one for each route, producer and cause.
@@ -148,8 +149,6 @@ class WaitingOrigins:
                     self._names[producer] = (
                         f"the consumer {consumer}" if consumer else task.node or producer.hex()
                     )
-                    if len(self._names) > NAMES_MAX:
-                        del self._names[next(iter(self._names))]
 
 
 def _origins_of(graph: Graph, now_ns: int) -> list[_Origin]:

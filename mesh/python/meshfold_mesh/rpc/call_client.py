@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected, TransportTimeout
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
@@ -117,7 +118,7 @@ class CallClient:
         self._responder = responder
         self._serves = serves
         self._seek_owner = seek_owner
-        self._called: dict[str, _Called] = {}
+        self._called: BoundedDict[str, _Called] = BoundedDict(CALLS_MAX)
 
     async def call(
         self, route: CallRoute[Any, Answer], value: TypedValue, timeout_s: float, parent: str | None
@@ -170,8 +171,6 @@ class CallClient:
     def _called_of(self, route: CallRoute[Any, Any]) -> _Called:
         key = f"{route.request.address} {id(route.response.schema)}"
         if key not in self._called:
-            if len(self._called) >= CALLS_MAX:
-                del self._called[next(iter(self._called))]
             self._called[key] = _Called(ValueReader(route.response))
         return self._called[key]
 

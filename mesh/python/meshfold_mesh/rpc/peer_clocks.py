@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.discovery import CLOCK
@@ -34,7 +35,7 @@ class PeerClocks:
     def __init__(self, clock: HybridClock, requester: Requester) -> None:
         self._clock = clock
         self._requester = requester
-        self._readings: dict[bytes, _Reading] = {}
+        self._readings: BoundedDict[bytes, _Reading] = BoundedDict(PEERS_MAX)
 
     def is_fresh(self, peer: Identity) -> bool:
         """Return whether its clock was read recently."""
@@ -45,12 +46,9 @@ class PeerClocks:
         """Query a node for its time. Raises the same errors as `Requester.ask`."""
         answer = await self._requester.ask(peer, CLOCK, NOTHING, ASK_S)
         now_ms = self._clock.mono_ms()
-        self._readings.pop(peer.tag, None)
         self._readings[peer.tag] = _Reading(
             max(-(2**61), min(answer.now_ms, 2**61)) - now_ms, now_ms + FRESH_MS
         )
-        if len(self._readings) > PEERS_MAX:
-            del self._readings[next(iter(self._readings))]
 
     def doubt(self, peer: Identity) -> None:
         """Invalidate a node's reading, so that its clock is read again before the next request."""

@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import structs
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.protocol.site_names import origin_of
 from meshfold_mesh.sites.channel import Channel, Gap, Statement
@@ -67,7 +68,7 @@ class ChannelReceiver:
         self._refusal = refusal
         #: by offered route: the totals that were last reported to the sender, and when
         self._told: dict[str, tuple[StoredTotals | None, int]] = {}
-        self._vouchers: dict[str, dict[bytes, bytes]] = {}
+        self._vouchers: dict[str, BoundedDict[bytes, bytes]] = {}
         self._quota_bytes = quota_bytes
         #: the last result of `LinkJournal.waiting_bytes` plus what has arrived since. It is cached because it
         #: costs one query per channel
@@ -261,12 +262,10 @@ class ChannelReceiver:
 
     def _complete(self, channel: Channel, bundle: Bundle) -> Bundle | None:
         """Return the bundle with its full voucher, or None if the voucher's hash is unknown."""
-        known = self._vouchers.setdefault(channel.route, {})
+        known = self._vouchers.setdefault(channel.route, BoundedDict(2 * VOUCHERS_MAX))
         short = short_voucher(bundle.voucher)
         if len(bundle.voucher) == len(short):
             voucher = known.get(bundle.voucher)
             return None if voucher is None else structs.replace(bundle, voucher=voucher)
         known[short] = known.pop(short, bundle.voucher)
-        if len(known) > 2 * VOUCHERS_MAX:
-            del known[next(iter(known))]
         return bundle

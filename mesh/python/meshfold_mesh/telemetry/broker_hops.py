@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.kernel.tracing import SpanRecord, Tracing
 from meshfold_core.ports.transport import Message, Transport
 
@@ -75,7 +76,7 @@ class BrokerHops:
         self._tracing = tracing
         self._record = record
         self._inbox = ""
-        self._frames: dict[str, _Frame] = {}
+        self._frames: BoundedDict[str, _Frame] = BoundedDict(FRAMES_MAX)
         self._second = self._events_left = 0
         #: reports that were malformed, repeated, late or too many
         self.ignored = 0
@@ -97,8 +98,6 @@ class BrokerHops:
         if not self._inbox or not (sends := self._tracing.bridging(batch, self._events_left)):
             return None
         self._events_left -= len(sends)
-        if len(self._frames) >= FRAMES_MAX:
-            del self._frames[next(iter(self._frames))]
         subject = f"{self._inbox}.{os.urandom(8).hex()}"
         self._frames[subject] = _Frame(sends)
         return {"Nats-Trace-Dest": subject}

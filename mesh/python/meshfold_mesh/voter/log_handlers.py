@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final
 
 from meshfold_consensus import Command, Op
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import QueueFull, WiringError
 from meshfold_core.model.arguments import check_size
 from meshfold_core.ports.control_log import Change, Versioned
@@ -73,7 +73,7 @@ class LogHandlers:
         self._log = log
         self._watches = budgets.shared(WATCHES)
         #: by cursor
-        self._snapshots: OrderedDict[str, _Snapshot] = OrderedDict()
+        self._snapshots: BoundedDict[str, _Snapshot] = BoundedDict(SNAPSHOTS_MAX)
         responder.serve(LOG_GET, self.get)
         responder.serve(LOG_SUBMIT, self.submit)
         responder.serve(LOG_WATCH, self.watch)
@@ -162,6 +162,4 @@ class LogHandlers:
             del self._snapshots[own[0]]
         cursor = secrets.token_hex(8)
         self._snapshots[cursor] = _Snapshot(member_of(sender.name), index, rest)
-        if len(self._snapshots) > SNAPSHOTS_MAX:
-            self._snapshots.popitem(last=False)
         return cursor

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import (
     FrameRejected,
     MeshfoldError,
@@ -106,7 +107,7 @@ class PayloadClient:
         self._running: dict[concurrent.futures.Future[bytes], None] = {}
         self._closed = False
         #: by producer and address. With this circuit breaker, a backlog does not wait for each payload
-        self._outages: dict[tuple[bytes, str], _Outage] = {}
+        self._outages: BoundedDict[tuple[bytes, str], _Outage] = BoundedDict(UNREACHABLE_MAX)
         graph.payloads.use_remote(self)
 
     def check_thread(self) -> None:
@@ -263,8 +264,6 @@ class PayloadClient:
             return
         outage = _Outage(self._loop.time(), SystemClock.wall_ns() // 1_000_000)
         self._outages[location.producer, location.route.address] = outage
-        if len(self._outages) > UNREACHABLE_MAX:
-            del self._outages[next(iter(self._outages))]
 
     def close(self) -> None:
         """Fail all running fetches with `TransportClosed`. Idempotent."""

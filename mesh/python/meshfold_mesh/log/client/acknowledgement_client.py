@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.acknowledgements import (
@@ -42,7 +43,7 @@ class AcknowledgementClient:
         #: an ordered set of callbacks that receive the address and the tag of a producer that begins to wait
         self.listeners: dict[Callable[[str, bytes], None], None] = {}
         #: by address and producer: its incarnation, and when the pause expires on the monotonic clock, in ms
-        self._pauses: dict[tuple[str, bytes], tuple[bytes, float]] = {}
+        self._pauses: BoundedDict[tuple[str, bytes], tuple[bytes, float]] = BoundedDict(PAUSES_MAX)
         self._resumes = 0
 
     def is_paused(self, address: str, producer: bytes, incarnation: bytes) -> bool:
@@ -64,8 +65,6 @@ class AcknowledgementClient:
         if response.pause and resumes == self._resumes:
             until_ms = self._me.clock.mono_ms() + 1000 * PAUSE_S_MAX
             self._pauses[request.route, producer] = request.incarnation, until_ms
-            if len(self._pauses) > PAUSES_MAX:
-                del self._pauses[next(iter(self._pauses))]
         return response
 
     async def resume(self, reader: Identity, address: str) -> None:

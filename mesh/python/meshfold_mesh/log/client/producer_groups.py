@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected
 from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
@@ -76,7 +77,7 @@ class ProducerGroups:
     def __init__(self, book: GrantStore, voters: VoterClient) -> None:
         self._book = book
         self._voters = voters
-        self._known: dict[tuple[str, bytes], _Known] = {}
+        self._known: BoundedDict[tuple[str, bytes], _Known] = BoundedDict(CACHED_MAX)
 
     async def join(self, address: Address, consumer: str = "") -> bytes:
         """Join a group on a route that this node has declared, and return its id.
@@ -153,7 +154,5 @@ class ProducerGroups:
             known = self._known[key] = _Known(
                 dict(response.groups), complete_to, epoch, has_warned=has_warned
             )
-            if len(self._known) > CACHED_MAX:
-                del self._known[next(iter(self._known))]
             return known
         return fallback

@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections import OrderedDict
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected, MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
@@ -76,16 +76,14 @@ class Proofs:
         self._book = book
         self._starts = starts
         self._voters = voters
-        self._writers: OrderedDict[bytes, Identity] = OrderedDict()
+        self._writers: BoundedDict[bytes, Identity] = BoundedDict(WRITERS_MAX)
         self._signers: dict[bytes, Identity] = {}
-        self._attestations: OrderedDict[tuple[str, bytes], Attestation] = OrderedDict()
+        self._attestations: BoundedDict[tuple[str, bytes], Attestation] = BoundedDict(ATTESTATIONS_MAX)
 
     def learn(self, writer: Writer) -> None:
         """Cache a writer that a voter has reported."""
         identity = record_writer(self._clock, self._directory, self._book, writer)
         self._writers[identity.tag] = identity
-        if len(self._writers) > WRITERS_MAX:
-            self._writers.popitem(last=False)
 
     async def is_stored(self, address: Address, writer: bytes, seq: int, digest: bytes) -> bool:
         """Return whether the broker still has an entry that it has acknowledged, or the entry has expired.
@@ -204,8 +202,6 @@ class Proofs:
         if proof.result != "found":
             return None
         attestation = self._attestations[address.text, tag] = Attestation.parse(proof.attestation)
-        if len(self._attestations) > ATTESTATIONS_MAX:
-            self._attestations.popitem(last=False)
         return attestation if digest in attestation.digests else None
 
     async def _try_search(self, address: Address, tag: bytes, seq: int) -> Proof:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.client.proofs import PENDING_S
@@ -26,7 +27,7 @@ class SchemaCache:
 
     def __init__(self, voters: VoterClient) -> None:
         self._voters = voters
-        self._known: dict[tuple[str, bytes], bytes] = {}
+        self._known: BoundedDict[tuple[str, bytes], bytes] = BoundedDict(DESCRIPTIONS_MAX)
 
     async def describe(self, route: Route[Any], schema_id: bytes) -> bytes:
         """Return the description of a schema of a route, or nothing if the voters have none.
@@ -45,8 +46,6 @@ class SchemaCache:
         description = self._known.get(key) or await self._query(SchemaQuery(*key))
         if description:
             self._known[key] = description
-            if len(self._known) > DESCRIPTIONS_MAX:
-                del self._known[next(iter(self._known))]
         return description
 
     async def _query(self, query: SchemaQuery) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
 
 __all__ = ("Acknowledgements",)
@@ -19,7 +20,7 @@ class Acknowledgements:
         #: the highest event number that has reached each level
         self.levels = {"processed": 0, "replicated": 0}
         #: The highest acknowledged number of each partition, by consumer name and number of partitions.
-        self._marks: dict[tuple[str, int], dict[int, int]] = {}
+        self._marks: BoundedDict[tuple[str, int], dict[int, int]] = BoundedDict(CONSUMERS_MAX)
 
     def add(self, level: str, seq: int, partitions: AcknowledgingPartitions | None) -> None:
         """Record that the events up to a number have reached a level, perhaps only in some partitions."""
@@ -32,8 +33,6 @@ class Acknowledgements:
         """Return up to which number their consumer has the events."""
         consumer = partitions.consumer, partitions.total
         marks = self._marks[consumer] = self._marks.pop(consumer, {})
-        if len(self._marks) > CONSUMERS_MAX:
-            del self._marks[next(iter(self._marks))]
         for number in partitions.numbers:
             marks[number] = max(marks.get(number, 0), seq)
         return min(marks.get(number, 0) for number in range(partitions.total))

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
 from msgspec import structs
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.ports.invariants import register_invariants
@@ -114,7 +114,7 @@ class Ledger:
             routes=self.routes,
             declared=self.declared,
         )
-        self._mirrored: OrderedDict[int, bytes] = OrderedDict()
+        self._mirrored: BoundedDict[int, bytes] = BoundedDict(MIRRORED_MAX)
         #: each with the subject of its entries
         self._addresses: dict[str, tuple[Address, str]] = {}
         self._foreign = ForeignMessages(
@@ -149,7 +149,6 @@ class Ledger:
         assert self.head.counted.seq <= self._settled.counted.seq, "the next leader would skip messages"
         assert self._settled.counted.seq <= self.signed.seq, "an entry is settled before it is attested"
         assert self.signed.seq <= self.counted.seq, "an entry is attested before it is counted"
-        assert len(self._mirrored) <= MIRRORED_MAX, "too many digests"
         assert self._addresses.keys() <= self.routes.keys(), "a removed route is still cached"
         self._usages.check_invariants()
 
@@ -363,8 +362,6 @@ class Ledger:
         self.attester.add(address, label.writer, message.seq, label.digest)
         if is_mirror(address):
             self._mirrored[message.seq] = label.digest
-            if len(self._mirrored) > MIRRORED_MAX:
-                self._mirrored.popitem(last=False)
 
     async def settle(self, *, attest: bool = True) -> None:
         """Remove foreign messages, and expire those far over a size limit.
