@@ -175,6 +175,9 @@ async def test_consumers_are_created_once_listed_described_and_deleted(stream: W
         assert backlog(await stream.consume(name, filter_subjects=["s.a"])) == 1
     start = {"deliver_policy": "by_start_sequence", "opt_start_seq": 2}
     assert code(await stream.consume("a", filter_subjects=["s.a"], **start)) == 10012
+    changes: list[dict[str, object]] = [{"deliver_subject": ""}, {"ack_policy": "all", "max_deliver": 1}]
+    for changed in changes:
+        assert code(await stream.consume("a", filter_subjects=["s.a"], **changed)) == 10012
     pages = [(await stream.call("CONSUMER.NAMES.S", offset=offset))["consumers"] for offset in range(3)]
     assert pages == [["a", "b"], ["b"], []]
     assert (await stream.call("CONSUMER.INFO.S.a"))["config"]["filter_subjects"] == ["s.a"]

@@ -173,8 +173,11 @@ def _check_unchanged(old: ConsumerConfig, new: ConsumerConfig) -> None:
         ("deliver_policy", "deliver policy"),
         ("opt_start_seq", "start sequence"),
         ("opt_start_time", "start time"),
+        ("ack_policy", "ack policy"),
     ):
         if getattr(old, field) != getattr(new, field):
             raise ApiError(500, 10012, f"{what} can not be updated")
+    if bool(old.deliver_subject) != bool(new.deliver_subject):
+        raise ApiError(500, 10012, "can not update between push and pull")
     if old != new:
         raise unsupported("changing a consumer")
