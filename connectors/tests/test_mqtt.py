@@ -27,6 +27,7 @@ from meshfold.connectors.conformance import SinkConformance, SourceConformance
 from meshfold.core.errors import Rejected
 from meshfold_connectors import mqtt_connection, mqtt_retained
 from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
+from meshfold_connectors.mqtt_packet_ids import PacketIds
 
 pytestmark = pytest.mark.slow
 
@@ -175,6 +176,40 @@ async def next_gap(source: Source) -> Readings:
         while not (readings := await source.read()).missing:
             await source.ack()
     return readings
+
+
+async def test_a_backlog_beyond_the_default_queue_of_mosquitto_is_a_gap(broker: Mosquitto) -> None:
+    await broker.start()
+    source = MqttSource(broker.url, topics=["a"])
+    async with opened(source):
+        offset = (await source.read()).offset
+    await broker.publish("a", range(1200))
+    async with opened(source, offset=offset):
+        count = 0
+        while count < 1000:
+            readings = await source.read()
+            await source.ack()
+            assert not readings.missing
+            count += len(readings.items)
+        await broker.publish("a", [7777])
+        readings = await next_gap(source)
+        assert "max_queued_messages" in readings.missing
+        assert [reading.value for reading in readings.items] == [7777]
+
+
+@pytest.mark.parametrize(
+    ("ids", "after_losses"),
+    [
+        ([*range(7, 200), 300, 301, 400], [300, 400]),
+        ([*range(65_400, 65_536), 1, 2], []),
+        ([*range(65_400, 65_530), 9], [9]),
+        ([*range(1, 200), 1, 2, 200], []),
+        ([*range(1, 200), 50, 200], []),
+        ([5, 900, 17, 4000], []),
+    ],
+)
+def test_only_a_broker_that_counts_its_packets_shows_a_loss(ids: list[int], after_losses: list[int]) -> None:
+    assert list(filter(PacketIds().has_skipped, ids)) == after_losses
 
 
 async def test_a_lost_session_and_a_full_queue_of_the_broker_are_gaps(broker: Mosquitto) -> None:

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import itertools
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
@@ -73,6 +73,10 @@ class MqttSource:
 
     If the broker loses the session, the source reports a gap. A broker does not queue messages that were
     published with QoS 0, so for those every disconnection is also reported as a gap.
+
+    A broker also drops the messages that exceed its queue, and MQTT does not report that. With Mosquitto and
+    a queue of at least 100 messages, the next message on the same connection reveals the gap by its packet
+    identifier. For other brokers, set `dropped_topic`.
 
     With `sparkplug`, the source is a host application of Sparkplug B 3.0, though not a primary one. Each
     metric of a birth or of a data message is a reading with its timestamp and the key
@@ -216,7 +220,8 @@ class MqttSource:
         assert connection is not None
         self._check_loading(connection)
         await connection.until(lambda: self._is_readable(connection))
-        items, self._unacknowledged = self._decoder.decode_batch(connection.messages, self._readings_of)
+        messages = self._until_loss(connection.messages)
+        items, self._unacknowledged = self._decoder.decode_batch(messages, self._readings_of)
         del connection.messages[: len(self._unacknowledged)]
         offset = None
         if not self._requests:
@@ -226,6 +231,15 @@ class MqttSource:
         readings = Readings(items, offset, self._gap)
         self._gap = ""
         return readings
+
+    def _until_loss(self, messages: list[Message]) -> Iterator[Message]:
+        """Yield the messages of one batch. A gap precedes its batch, so a later loss ends it."""
+        for index, message in enumerate(messages):
+            if message.follows_loss:
+                if index:
+                    return
+                self._gap = "the broker has dropped messages; raise its limit, such as max_queued_messages"
+            yield message
 
     def _is_readable(self, connection: MqttConnection) -> bool:
         is_answered = self._is_answered(connection)

@@ -21,6 +21,7 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
 from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.mqtt_packet_ids import PacketIds
 from meshfold_core.concurrency.tasks import uninterrupted, wait_for_event
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Secret, Setup
@@ -64,6 +65,8 @@ class Message(NamedTuple):
     retain: bool
     dup: bool
     user_properties: list[tuple[str, str]] | None
+    #: whether the broker has dropped messages just before this one
+    follows_loss: bool = False
 
 
 class _ClosingSocket(ssl.SSLSocket):
@@ -110,6 +113,7 @@ class MqttConnection:
         client.on_publish = self._on_published
         #: the messages that have arrived. The consumer removes those that it takes
         self.messages: list[Message] = []
+        self._packet_ids = PacketIds()
         #: the broker's responses by the id of the request
         self.answers: dict[int, list[ReasonCode]] = {}
         #: None until the broker has accepted the connection
@@ -150,6 +154,7 @@ class MqttConnection:
                 message.retain,
                 message.dup,
                 properties,
+                message.qos > 0 and not message.dup and self._packet_ids.has_skipped(message.mid),
             )
         )
         self._packets += 1
