@@ -143,18 +143,6 @@ impl EventFrame {
         self.part(py, 0, HEADER_BYTES)
     }
 
-    /// The encrypted metadata section.
-    #[getter]
-    fn meta_section<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
-        self.part(py, HEADER_BYTES, self.payload_at())
-    }
-
-    /// The encrypted payload section.
-    #[getter]
-    fn payload_section<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
-        self.part(py, self.payload_at(), self.payload_at() + self.payload_len)
-    }
-
     /// The signature of 64 bytes. Empty if the frame is not signed.
     #[getter]
     fn signature<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
