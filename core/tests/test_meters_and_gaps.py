@@ -65,6 +65,17 @@ def test_a_swapped_pair_reaches_a_scan_in_order_and_a_later_straggler_is_late() 
     assert states == [(1000, 0), (1002, 2), (1003, 3), (1005, 5)]
 
 
+def test_a_value_without_a_match_counts_in_the_window_of_its_own_time() -> None:
+    counts: list[int] = []
+    with mf.Graph() as graph:
+        joined = graph.pipe(IN).interval_join(OTHER, "20s", missing="none")
+        joined.window(width="1m", aggregate=mf.count()).observe(counts.append)
+        for second in (10, 50, 65, 75, 85, 300):
+            graph.publish(IN, 1.0, key="a", time=second * S)
+            graph.publish(OTHER, 1.0, key="b", time=second * S)
+        assert counts == [2, 3]
+
+
 def test_a_value_without_a_match_is_emitted_when_its_interval_has_passed() -> None:
     pairs: list[tuple[float, float | None]] = []
     with mf.Graph() as graph:

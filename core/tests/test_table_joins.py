@@ -120,3 +120,62 @@ def test_a_changed_row_reaches_exactly_the_rows_that_refer_to_it(seed: int) -> N
         rows = ((name, machines[name]) for name in changed)
         assert join.results == [(name, (own, recipes[own % 3])) for name, own in rows if own % 3 in recipes]
         join.results.clear()
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_lookup_by_an_expression_keeps_the_device_and_key_for_later_stages(seed: int) -> None:
+    dice = Random(seed)
+    sums = mf.route("plant/test/sums", int)
+    found: list[mf.Event[int]] = []
+
+    def start() -> tuple[mf.Graph, mf.Operator]:
+        graph = mf.Graph()
+        graph.observe(sums, found.append)
+        by = (mf.value, mf.key)
+        prices = graph.pipe(EVENTS).lookup_join(
+            TABLE, mf.value[1], missing="wait", wait="1s", partition_by=by
+        )
+        return graph, prices.window(width="10ns", aggregate=mf.sum_()).into(sums)
+
+    graph, operator = start()
+    rows = dict(zip(dice.sample(range(60), 4), range(4), strict=True))
+    expected: dict[tuple[str | None, str | None, int], int] = {}
+    for time in range(60):
+        if dice.random() < 0.1:
+            state = operator.checkpoint()
+            graph, operator = start()
+            operator.restore(state)
+        if time in rows:
+            graph.publish(TABLE, 10 ** rows[time], key=str(rows[time]), time=0)
+        device, key, product = dice.choice("ab"), dice.choice("xy"), dice.randrange(4)
+        graph.publish(EVENTS, product, device=device, key=key, time=time)
+        expected[device, key, time // 10] = expected.get((device, key, time // 10), 0) + 10**product
+    graph.finish()
+    assert {(event.device, event.key, event.time // 10): event.value for event in found} == expected
+    assert not any("STATE_PARTIAL" in event.taints for event in found)
+
+
+def test_a_late_row_of_a_lookup_by_an_expression_taints_the_device_that_has_used_it() -> None:
+    graph = mf.Graph()
+    set_storage_time(graph, START)
+    sums = mf.route("plant/test/sums", int)
+    found: list[mf.Event[int]] = []
+    graph.observe(sums, found.append)
+    prices = graph.pipe(EVENTS).lookup_join(TABLE, mf.value[1], partition_by=(mf.value, mf.key))
+    prices.window(width="10ns", aggregate=mf.sum_()).into(sums)
+    graph.publish_many(TABLE, [10, 20], keys=["1", "2"], times=[0, 0])
+    graph.publish(EVENTS, 1, device="a", key="x", time=5)
+    graph.publish(EVENTS, 2, device="b", key="x", time=5)
+    graph.publish(TABLE, 11, key="1", time=3)
+    graph.finish()
+    assert {event.device: "STATE_PARTIAL" in event.taints for event in found} == {"a": True, "b": False}
+
+
+def test_a_chain_of_left_lookups_passes_on_a_missing_row() -> None:
+    graph = mf.Graph()
+    found: list[object] = []
+    first = graph.pipe(EVENTS).lookup_join(TABLE, missing="none", partition_by=(mf.value, mf.key))
+    first.lookup_join(TABLE, missing="none", partition_by=(mf.value[1], mf.key)).observe(found.append)
+    graph.publish_many(TABLE, [2, 3], keys=["1", "2"])
+    graph.publish_many(EVENTS, [1, 9])
+    assert found == [((1, 2), 3), ((9, None), None)]

@@ -190,9 +190,36 @@ impl Keys {
         by.map_or_else(|| item.key.clone(), |by| full_key(by, item, false).ok())
     }
 
+    /// Like `key_of`, but it fails where `set` does.
+    ///
+    /// * `is_optional`: whether the value None is the absence of a key
+    pub(super) fn checked_key_of(
+        &self,
+        port: usize,
+        item: &Item,
+        is_optional: bool,
+    ) -> Result<FullKey, Fault> {
+        let Some(by) = self.0.get(port) else {
+            return Ok(item.key.clone());
+        };
+        match full_key(by, item, false) {
+            Err(_) if self.are_own() => Ok(None),
+            Err(_) if is_optional && matches!(by.eval(item), Ok(Value::None)) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
     /// Whether each expression is the key or the full key of its item. The absence of a key is then one key.
     pub(super) fn are_own(&self) -> bool {
         (self.0.iter()).all(|by| matches!(by, Expr::Key | Expr::FullKey))
+    }
+
+    /// Whether all items of an input that have the same full key get the same key.
+    pub(super) fn keeps_keys_together(&self, port: usize) -> bool {
+        matches!(
+            self.0.get(port),
+            None | Some(Expr::Key | Expr::Device | Expr::FullKey)
+        )
     }
 
     /// Set the key of an item from this input.

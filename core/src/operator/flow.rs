@@ -190,6 +190,7 @@ impl Keying {
                 Self::Same
             }
             "inbox" | "template" => Self::PerDevice,
+            "lookup_join" if port == 0 => Self::Same,
             _ if with["unsafe_cross"] == true => Self::Any,
             _ if expression.is_null() || expression["full_key"] == true => Self::Same,
             _ if expression["device"] == true => Self::Device,

@@ -8,8 +8,9 @@
 //! A pair has the later of its two times, whichever item arrived last. So the pairs of items that are in time are in
 //! time as well, and the progress of the origins also holds for the results.
 //!
-//! `left_join` also emits each left item that has found no match, with None, at the end of its interval. So that no match
-//! follows, an item is late there as soon as its own time has passed.
+//! `left_join` also emits each left item that has found no match, with None, when its interval has passed. The result
+//! keeps its time, so the progress of the results is `after` behind. So that no match follows, an item is late there as
+//! soon as its own time has passed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -144,10 +145,12 @@ pub(super) fn build(with: &Config, is_left: bool) -> Result<Box<dyn Operator>, B
     let (within, mut clock) = (before.max(after), Clock::compile(&clock)?);
     clock.ports = if clock.watermark { 1 } else { 2 };
     clock.beat = Beat::within(within).delayed(-1);
-    clock.delay = clock.grace;
+    let wait = if is_left { after } else { 0 };
+    clock.delay = clock.grace.saturating_add(wait);
     (clock.waits_for_unread, clock.lookback) = (true, within.saturating_mul(3));
     let mut watermarks = Watermarks::new(clock);
-    watermarks.widen = Box::new(move |since, until| (since, until.saturating_add(within)));
+    watermarks.widen =
+        Box::new(move |since, until| (since.saturating_sub(wait), until.saturating_add(within)));
     Ok(Box::new(Interval {
         by: Keys::compile(&by)?,
         earlier: [before, after],
@@ -391,10 +394,13 @@ impl Interval {
         if self.unmatched.remove(&place).is_some() {
             let mut made = gone.made();
             made.value = Value::List([std::mem::take(&mut made.value), Value::None].into());
-            (made.time, made.ingest) = (self.last_match(place), made.ingest.max(out.now));
+            (made.time, made.ingest) = (place.2, made.ingest.max(out.now));
             made.origin = self.watermarks.result_origin(&key, NOTHING, out);
             let first_match = place.2.saturating_sub(self.earlier[0]);
-            made.mark(self.watermarks.gap_taints(&key, first_match, made.time));
+            made.mark(
+                self.watermarks
+                    .gap_taints(&key, first_match, self.last_match(place)),
+            );
             if self.state.is_mismatched() {
                 made.mark(STATE_PARTIAL);
             }

@@ -1,5 +1,5 @@
 //! `lookup_join`: combines each item with the row of a table that has its key. A row without a key or device applies to
-//! all that have none of their own.
+//! all that have none of their own. An expression only chooses the row: the result keeps the full key of its item.
 //!
 //! In a durable table, that is the version for the item's event time, among those that have arrived (`versions.rs`).
 
@@ -85,11 +85,12 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
             "set `wait` above 0 if `missing` is 'wait', and only then".into(),
         ));
     }
+    let waiting = |wait| WaitingItems::new(wait, Keys::compile(&settings.by)?);
     Ok(Box::new(Lookup {
         by: Keys::compile(&settings.by)?,
         table: Versions::new(settings.keys_max, settings.versions_max),
         gaps: StateGaps::default(),
-        waiting: settings.wait.map(WaitingItems::new).transpose()?,
+        waiting: settings.wait.map(waiting).transpose()?,
         stored: StoredVersions::default(),
         counter: 0,
         settings,
@@ -132,9 +133,10 @@ impl Lookup {
         let writers: Vec<_> = right.iter().flat_map(|row| row.origin.writers()).collect();
         let since = right.map_or(i64::MIN, |row| row.time.saturating_add(1));
         let is_shared = right.is_none() || !self.settings.keyed;
+        let wanted = self.by.key_of(0, left);
         let key = right
             .filter(|_| !self.settings.keyed)
-            .map_or(&left.key, |row| &row.key);
+            .map_or(&wanted, |row| &row.key);
         let has_gap = covering(key).any(|key| {
             let source = Source {
                 key: &key,
@@ -148,6 +150,11 @@ impl Lookup {
     }
 
     fn left(&mut self, item: Item, out: &mut Out) {
+        let is_optional = self.settings.missing == Some(Missing::None);
+        let wanted = match self.by.checked_key_of(0, &item, is_optional) {
+            Ok(key) => key.filter(|_| self.settings.keyed),
+            Err(fault) => return out.fail(fault),
+        };
         let mut arrival = None;
         if let Some(waiting) = &mut self.waiting {
             arrival = waiting
@@ -156,8 +163,8 @@ impl Lookup {
             arrival.inspect(|arrival| waiting.watermarks.advance(arrival, out));
             waiting.expire(out);
         }
-        let (own, mut taints) = (self.key(&item), 0);
-        for key in covering(&own) {
+        let mut taints = 0;
+        for key in covering(&wanted) {
             let right = match (self.stored.at(&key, item.time))
                 .or_else(|| self.table.at(&key, item.time))
             {
@@ -181,7 +188,7 @@ impl Lookup {
             self.counter += 1;
             return waiting.add(item, &arrival, self.counter, out);
         }
-        self.table.record_miss(&own, &item, out);
+        self.table.record_miss(&wanted, &item, out);
         match self.settings.missing {
             Some(Missing::None) => self.emit(&item, None, taints, false, out),
             Some(Missing::Drop) if taints | self.gap_taints(&item, None) == 0 => {
@@ -208,7 +215,8 @@ impl Lookup {
         let has_versions = self.settings.versioned && out.is_durable() && !out.is_live;
         let since = if has_versions { item.time } else { i64::MIN };
         if has_versions && self.stored.is_empty() {
-            self.table.report_if_late(&key, item, out);
+            self.table
+                .report_if_late(&key, item, self.by.is_empty(), out);
         }
         (self.table).insert(&key, item, since, &mut self.counter, out);
         for left in self
@@ -265,11 +273,10 @@ impl Operator for Lookup {
     }
 
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
-        if let Err(fault) = self.by.set(port, &mut item) {
-            return out.fail(fault);
-        }
         if port == 0 {
             self.left(item, out);
+        } else if let Err(fault) = self.by.set(port, &mut item) {
+            return out.fail(fault);
         } else {
             self.right(&item, out);
         }

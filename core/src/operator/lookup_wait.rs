@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use super::compute::Keys;
 use super::keyed::{Key, Keyed, keys_default};
 use super::producers::of_heaviest;
 use super::sorted::Sorted;
@@ -21,21 +22,23 @@ type Place = (u64, u64);
 pub(super) struct WaitingItems {
     pub(super) watermarks: Watermarks,
     wait: i64,
+    by: Keys,
     /// The number of each key that has items.
     keys: Keyed<u64>,
     /// Each with the number of its origin.
     items: Sorted<Place, (u64, Item)>,
-    /// The key of each row that would apply to one of `keys`, with that one.
-    wanted: BTreeSet<(Key, Key)>,
+    /// The key of each row that would apply to one of `items`, with its place.
+    wanted: BTreeSet<(Key, Place)>,
 }
 
 impl WaitingItems {
-    pub(super) fn new(wait: i64) -> Result<Self, BuildError> {
+    pub(super) fn new(wait: i64, by: Keys) -> Result<Self, BuildError> {
         let mut clock = Clock::compile(&TimeSettings::default())?;
         (clock.beat, clock.lookback) = (Beat::within(wait).delayed(-1), 0);
         Ok(Self {
             watermarks: Watermarks::new(clock),
             wait,
+            by,
             keys: Keyed::new(keys_default()),
             items: Sorted::default(),
             wanted: BTreeSet::new(),
@@ -50,9 +53,8 @@ impl WaitingItems {
     pub(super) fn add(&mut self, item: Item, arrival: &Arrival, order: u64, out: &mut Out) {
         let key = item.key.clone();
         let number = self.keys.touch_or(&key, || order).state;
-        if number == order {
-            self.wanted
-                .extend(covering(&key).map(|row| (row, key.clone())));
+        for row in covering(&self.by.key_of(0, &item)) {
+            self.wanted.insert((row, (number, order)));
         }
         out.hold(&item);
         self.watermarks.pass_merged(out);
@@ -77,23 +79,17 @@ impl WaitingItems {
         if self.of_key(&item.key).next().is_none() {
             self.keys.remove(&item.key);
             self.watermarks.unschedule(&item.key);
-            for row in covering(&item.key) {
-                self.wanted.remove(&(row, item.key.clone()));
-            }
+        }
+        for row in covering(&self.by.key_of(0, &item)) {
+            self.wanted.remove(&(row, place));
         }
         Some(item)
     }
 
     /// Remove and return the items that a row with this key applies to, in the order of their arrival.
     pub(super) fn take(&mut self, row: &Key) -> Vec<Item> {
-        let keys = self
-            .wanted
-            .range((row.clone(), None)..)
-            .take_while(|(own, _)| own == row);
-        let mut places: Vec<_> = keys
-            .flat_map(|(_, key)| self.of_key(key))
-            .map(|(place, _)| place)
-            .collect();
+        let all = (row.clone(), (0, 0))..=(row.clone(), (u64::MAX, u64::MAX));
+        let mut places: Vec<_> = self.wanted.range(all).map(|(_, place)| *place).collect();
         places.sort_unstable_by_key(|place| place.1);
         places
             .into_iter()
@@ -103,8 +99,10 @@ impl WaitingItems {
 
     /// Give a result the origin that it has behind the stage.
     pub(super) fn set_origin(&mut self, item: &mut Item, has_waited: bool, out: &mut Out) {
-        let is_implicit = !item.origin.has(EXPLICIT | SHARED | BOUNDED);
-        let is_ordered = self.watermarks.is_ordered(&item.key, &item.origin);
+        // An item that looks up another row can overtake the waiting ones of its key.
+        let keeps_order = self.by.keeps_keys_together(0);
+        let is_implicit = keeps_order && !item.origin.has(EXPLICIT | SHARED | BOUNDED);
+        let is_ordered = keeps_order && self.watermarks.is_ordered(&item.key, &item.origin);
         let implies = if is_implicit && !has_waited {
             item.time.saturating_sub(1)
         } else {
@@ -180,11 +178,12 @@ impl WaitingItems {
 
     /// Derive the indexes from the tables, after the watermarks were loaded.
     pub(super) fn index(&mut self) {
-        for ((_, order), (origin, item)) in self.items.range(..) {
-            self.watermarks.hold(*origin, item.time, order);
+        self.wanted.clear();
+        for (place, (origin, item)) in self.items.range(..) {
+            self.watermarks.hold(*origin, item.time, place.1);
+            for row in covering(&self.by.key_of(0, item)) {
+                self.wanted.insert((row, place));
+            }
         }
-        let keys = self.keys.iter().map(|(key, _)| key);
-        let rows = keys.flat_map(|key| covering(key).map(move |row| (row, key.clone())));
-        self.wanted = rows.collect();
     }
 }

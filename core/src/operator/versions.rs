@@ -170,7 +170,9 @@ impl Versions {
     }
 
     /// Pass on the gap of the results that a version would have changed. There is none if it has the value that they got.
-    pub(super) fn report_if_late(&self, key: &Key, item: &Item, out: &mut Out) {
+    ///
+    /// * `by_own_key`: whether items look up their own keys
+    pub(super) fn report_if_late(&self, key: &Key, item: &Item, by_own_key: bool, out: &mut Out) {
         let used = covering(key).find_map(|key| match self.at(&key, item.time)? {
             Version::Found(old) if old.value.same(&item.value) => Some(None),
             Version::Later(_) => None,
@@ -181,6 +183,7 @@ impl Versions {
         };
         let until = lookups.until.min(self.applies_until(key, item.time));
         let scope = match &lookups.scope {
+            scope if !by_own_key => scope.clone(),
             Scope::Key(full) if !covers(key.as_deref(), full.as_deref()) => return,
             Scope::Key(_) => lookups.scope.clone(),
             _ if is_pair(key.as_deref()) => Scope::Key(key.clone()),

@@ -56,6 +56,9 @@ async def test_what_cannot_be_a_consumer_is_refused(simulated_mesh: SimulatedMes
         office.pipe(FEES).join_latest(SILENT, partition_by=(mf.value, mf.key)).map(sum).into(
             BILLS, partitions=2, by={FEES: None, SILENT: None}
         )
+    looked_up = office.pipe(FEES).lookup_join(SILENT, max, partition_by=(mf.value, mf.key))
+    with pytest.raises(WiringError, match="foreign-key join"):
+        looked_up.scan(mf.sum_()).into(BILLS, partitions=2, by={FEES: mf.value, SILENT: None})
     with pytest.raises(WiringError, match="node.pipe"):
         office.graph.pipe(FEES).into(BILLS, retry=mf.Retry(2))
     office.pipe(FEES).into(BILLS)

@@ -118,7 +118,7 @@ def _pairs(stage: Stage, rows: Sequence[Row], right: Sequence[Row]) -> Iterator[
         of_key = (other for other in right if (row.device, row.key) == (other.device, other.key))
         matches = [other for other in of_key if abs(row.time - other.time) <= stage.span_ns]
         if stage.is_outer and not matches:
-            matches = [row._replace(time=row.time + stage.span_ns, value=NO_MATCH)]
+            matches = [row._replace(value=NO_MATCH)]
         for other in matches:
             yield row._replace(time=max(row.time, other.time), value=row.value + 100 * other.value)
 

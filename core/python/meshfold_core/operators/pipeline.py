@@ -1250,7 +1250,8 @@ class Pipeline(Generic[T, End]):
         :param wait: a value that still has no row when its own input is this much later, in event time, is
             dropped as by default. Later stages wait with it, and it counts towards `state_bytes`
         :param partition_by: a key expression for each side, or False to ignore keys. The default is the
-            events' keys
+            events' keys. It only chooses the row: each result keeps the device, key and time of its value.
+            With `missing="none"`, a key of None on this side has no row
         :param keys_max: the maximum number of keys; see `map`
         :param expire: the state TTL in event time; see `scan`
         :param versioned: False always uses the value that arrived last, and taints results
@@ -1386,9 +1387,10 @@ class Pipeline(Generic[T, End]):
         :param after: how much later the value of `right` may be. The default is zero. For lateness, the
             larger of `before` and `after` takes the place of `within`
         :param missing: `none` makes it a left join: a value of this side without a match is joined with None
-            once its interval has passed, and has the time of its end. A value is then late if it is more than
+            once its interval has passed, and keeps its own time. A value is then late if it is more than
             `grace` behind the watermark of its origin
-        :param partition_by: a key expression for each side. The default is the device and the key
+        :param partition_by: a key expression for each side. The default is the device and the key. As with
+            `key_by`, the results have that key, and no device
         :param unsafe_cross: join all values that are close enough in time, whatever their keys
         :param ahead_max: see `window`
         :param idle: see `process`

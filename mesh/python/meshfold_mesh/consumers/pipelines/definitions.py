@@ -61,8 +61,8 @@ def _keys(options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy) -> 
     if isinstance(by, Mapping):
         if table := next((route for route in wiring.referred_inputs if route in by), None):
             raise WiringError(
-                f"{options.name} cannot partition {table.text}, because a row of its foreign-key join would"
-                " stay in its old partition when it refers to another key",
+                f"{options.name} cannot partition {table.text}, because its foreign-key join would spread the"
+                " state of one key over several partitions",
                 fix="remove that route from by=, so that every partition gets all its events",
                 item="by",
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -76,6 +77,10 @@ LATEST_BYTES_MAX: Final = 256 * 1024
 _LATEST: Final = "latest "
 _KEPT: Final = "kept "
 _OWN_KEY: Final = {"full_key": True}
+_WITHOUT_KEYED_STATE: Final = frozenset(
+    ["announcer", "filter", "final_result", "foreign", "lookup_join", "map", "mark", "partition", "repair"]
+)
+_KEY_PARTS: Final = (_OWN_KEY, {"key": True}, {"device": True})
 #: Maximum number of steps with actor results before the task returns to its inputs.
 RESULT_STEPS_MAX: Final = 16
 
@@ -213,12 +218,25 @@ def _sets_key(stage: StageInfo) -> bool:
     )
 
 
+def _has_keyed_state(stages: Iterable[StageInfo]) -> bool:
+    """Return whether any of these stages has a state for the keys that enter the first one."""
+    return any(
+        stage.kind not in _WITHOUT_KEYED_STATE
+        for stage in itertools.takewhile(lambda stage: not _sets_key(stage), stages)
+    )
+
+
 def _referred(operator: OperatorInfo) -> list[Route[Any]]:
-    """Return the further inputs of the joins whose rows can refer to another key than their own."""
+    """Return the further inputs of the joins that look up another key than that of a state."""
     joins = {
         number
         for number, stage in enumerate(operator.stages)
-        if stage.kind == "join_latest" and stage.config.get("by", [_OWN_KEY])[0] != _OWN_KEY
+        if (stage.kind == "join_latest" and stage.config.get("by", [_OWN_KEY])[0] != _OWN_KEY)
+        or (
+            stage.kind == "lookup_join"
+            and stage.config.get("by", [_OWN_KEY])[0] not in _KEY_PARTS
+            and _has_keyed_state(operator.stages[number + 1 :])
+        )
     }
     return [port.route for port in operator.inputs if port.stage in joins and port.port != "left"]
 
