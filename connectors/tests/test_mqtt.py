@@ -179,6 +179,7 @@ async def next_gap(source: Source) -> Readings:
 
 
 async def test_a_backlog_beyond_the_default_queue_of_mosquitto_is_a_gap(broker: Mosquitto) -> None:
+    broker.configure("allow_anonymous true")
     await broker.start()
     source = MqttSource(broker.url, topics=["a"])
     async with opened(source):
