@@ -126,6 +126,7 @@ nav:
       - reference/event-time.md
       - reference/compatibility.md
       - reference/lazy-payloads.md
+      - reference/remote-calls.md
       - reference/write-requests.md
       - reference/connectors.md
       - reference/messages.md

@@ -1,6 +1,6 @@
 """WebAssembly packs: a function that is called with columns, in a new instance for each tick.
 
-`docs/guide/packs.md` describes the calling convention. This module needs the package `wasmtime`.
+`docs/reference/actors.md` describes the calling convention. This module needs the package `wasmtime`.
 """
 
 from __future__ import annotations
