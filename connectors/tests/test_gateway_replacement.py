@@ -161,6 +161,31 @@ async def test_the_first_window_is_tainted_if_the_log_is_lost(
     ]
 
 
+@pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
+async def test_the_time_from_a_retirement_to_the_new_log_is_a_gap(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool
+) -> None:
+    mesh = simulated_mesh
+    store = Store(mesh, tmp_path, local=local)
+    await store.start(reads_its_past=not local)
+    store.first_s = int(time.time()) // 5 * 5 - 5
+    await store.measure(range(6), "east")
+    mesh.kill("store")
+    await mesh.command("node retire store")
+    await mesh.advance(store.first_s + 31 - time.time())
+    await mesh.replace("store", GatewayApp(store.file))
+    await store.measure(range(22, 31), "east")
+
+    gaps = await store.gaps(ROWS)
+    times_ns = [(store.first_s + second) * SECOND for second in (4, 17, 26)]
+    assert [any(gap.since_ns <= at <= gap.until_ns for gap in gaps) for at in times_ns] == [
+        False,
+        True,
+        False,
+    ]
+    assert (await store.rows("east"))[-1] == (30, 5, 5, False)
+
+
 async def test_only_old_readings_wait_for_a_connection(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
     mesh = simulated_mesh
     store = Store(mesh, tmp_path)

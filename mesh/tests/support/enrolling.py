@@ -108,9 +108,8 @@ class Mesh:
     def check_name(self, name: str, node_pub: bytes) -> None:
         """Every name is free here."""
 
-    def predecessors(self, name: str) -> tuple[bytes, ...]:
+    def predecessors(self, name: str) -> None:
         """Nobody is retired here."""
-        return ()
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """There are none here."""

@@ -11,7 +11,7 @@ __all__ = ("SourceGaps",)
 #: Beyond this number, the gaps of a cause are merged into one for all keys.
 GAPS_MAX: Final = 16
 
-_Cause = Literal["source", "repeat"]
+_Cause = Literal["source", "repeat", "retired"]
 
 
 class SourceGaps:

@@ -67,7 +67,10 @@ class SourceRepeats:
         self.caught_up_ns = now_ns
 
     def replay_start(self, readings: Readings) -> int | None:
-        """Given its first readings, return from when it has all that a predecessor had not stored."""
+        """Given its first readings, return from when it has all that a predecessor had not stored.
+
+        The time without a node before that becomes a gap.
+        """
         if not self._earlier.replaced_ns:
             return None
         stored = self._earlier.stored
@@ -77,6 +80,8 @@ class SourceRepeats:
             for reading in firsts.values()
             if (time_ns := own_time_ns(reading)) is not None
         ]
+        if starts and (times_ns := self._earlier.gap_before(min(starts))):
+            self._gaps.add("retired", *times_ns)
         return max(starts, default=None)
 
     def is_repeat(self, reading: Reading, time_ns: int | None, now_ns: int) -> bool:

@@ -75,6 +75,17 @@ class EarlierRuns:
         """Whether `fetch` can be expected to return soon."""
         return self._routes.log.policy_sync.hears_voters
 
+    def gap_before(self, first_ns: int) -> tuple[int, int] | None:
+        """Return the times from the retirement of a predecessor to the first reading that this node replays.
+
+        Readers find the gap up to the retirement themselves.
+        """
+        if (predecessors := self._me.predecessors) is None:
+            return None
+        since_ns = (predecessors.retired_ms or predecessors.replaced_ms) * 10**6
+        until_ns = min(first_ns - 1, self._me.clock.now_ms() * 10**6)
+        return (since_ns, until_ns) if since_ns <= until_ns else None
+
     async def update(self) -> None:
         """Find out whether the node was restored, unless it is offline. Raises the errors of `LocalStore`."""
         writer = self._writer

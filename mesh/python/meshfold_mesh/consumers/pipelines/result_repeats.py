@@ -124,6 +124,10 @@ class ResultRepeats:
             inputs = [route.address for route in self._spec.inputs if route.address in self._upstream[output]]
             if address in inputs and self._first_ns.keys() >= set(inputs):
                 self._report(output).replayed(max(self._first_ns[own] for own in inputs))
+            # The source of an input that is not local states this gap itself.
+            is_local = address in inputs and self._inputs.given(event.route).local
+            if is_local and (times_ns := self._earlier[output].gap_before(event.time)):
+                self._report(output).gap(Gap("retired", *times_ns))
 
     async def _reads_again(self, output: str) -> bool:
         """Return whether all that this node publishes for an output comes from sources that read it again."""

@@ -22,6 +22,8 @@ class Predecessors(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     tags: tuple[bytes, ...]
     #: when it joined, as Unix time
     replaced_ms: int
+    #: when the last of them was retired, or 0 if the voters have forgotten that
+    retired_ms: int = 0
 
 
 class EnrolmentStore(Protocol):

@@ -75,8 +75,8 @@ class Registry(Protocol):
         """Raise `ConfigError` if the node may not have the name."""
         ...
 
-    def predecessors(self, name: str) -> tuple[bytes, ...]:
-        """Return the tags of the retired members that have had the name."""
+    def predecessors(self, name: str) -> Predecessors | None:
+        """Return the retired members that have had the name of a node that joins now."""
         ...
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
@@ -259,8 +259,7 @@ class JoinServer:
         narrow = narrow_login(self._authority, identity)
         trust = issuer.trust
         member = MemberFile.of(token.mesh, token.url or self._url, self._subjects.site, trust, voters)
-        if tags := self._registry.predecessors(name):
-            member = msgspec.structs.replace(member, predecessors=Predecessors(tags, now_ms))
+        member = msgspec.structs.replace(member, predecessors=self._registry.predecessors(name))
         document = JoinDocument(
             member=member,
             identity=identity.raw,

@@ -10,6 +10,7 @@ import msgspec
 
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.enrolment.enrolment import Predecessors
 from meshfold_mesh.member.enrolment.invites import (
     INVITE_RECORD,
     KEPT_MS,
@@ -40,7 +41,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.members.invite_log import InviteLog
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
-from meshfold_security import Grant, Identity
+from meshfold_security import Grant, Identity, tag_of
 
 __all__ = ("Admissions",)
 
@@ -150,9 +151,16 @@ class Admissions:
                 item=name,
             )
 
-    def predecessors(self, name: str) -> tuple[bytes, ...]:
-        """Return the tags of the retired members that have had the name."""
-        return self._control.members.predecessors(name)
+    def predecessors(self, name: str) -> Predecessors | None:
+        """Return the retired members that have had the name of a node that joins now."""
+        if not (tags := self._control.members.predecessors(name)):
+            return None
+        from meshfold_mesh.voter.store.store_catalog import StoreCatalog
+
+        catalog = StoreCatalog(self._control.log, self._control.rules)
+        keys = (key for key in catalog.dated_revocations() if tag_of(key) in tags)
+        retired_ms = max((catalog.revoked_ms(key) or 0 for key in keys), default=0)
+        return Predecessors(tags, self._me.clock.now_ms(), retired_ms)
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """Return the identity records of the voters, and their list."""
