@@ -17,6 +17,7 @@ import pytest
 from helm.cluster.cluster import CONTROL_PLANE, WAIT_S, cluster_for_chart, run
 from helm.cluster.two_sites import at_voter
 from integration.fleet.centre import Centre
+from integration.fleet.files import APPS
 from integration.fleet.rehearsal import DURATION_S, rehearse
 
 CHART = Path(__file__).parent.parent / "meshfold"
@@ -63,9 +64,7 @@ class Release(Centre):
         return at_voter("water", "cat", "/tmp/link.token")
 
     def start_workers(self, files: Path, database: str, otlp_url: str) -> None:
-        run(
-            "kubectl", "create", "configmap", "app", f"--from-file={files}/centre.py,{files}/linked_centre.py"
-        )
+        run("kubectl", "create", "configmap", "app", *(f"--from-file={files / name}" for name in APPS))
         gateway = {"gateway.toml": (files / "recorder.toml").read_text()}
         self._upgrade(
             workers=[
