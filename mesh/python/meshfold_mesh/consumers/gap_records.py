@@ -23,6 +23,8 @@ RECORDS_MAX: Final = 256
 _UNREPORTED: Final = ("before_start", "tainted")
 #: Results have become final during such a gap, so they still lack the events that have filled it.
 _GIVEN_UP: Final = ("offline", "behind")
+#: Such a gap cannot occur twice, but a pipeline upstream states it again when a rewind replays it.
+_RESTATED: Final = ("retired", "repeat", "clock_step")
 
 
 class _Record(msgspec.Struct, array_like=True):
@@ -33,8 +35,12 @@ class _Record(msgspec.Struct, array_like=True):
     until_ns: int
     #: when it was last seen, by the wall clock
     seen_ns: int
-    #: Only a gap without an end is kept after that, because its producer repeats it.
     is_accepted: bool = False
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether it is reported, or its producer may repeat it, as it does with a gap without an end."""
+        return not self.is_accepted or self.until_ns == END_OF_TIME_NS or self.cause in _RESTATED
 
 
 class GapRecords(msgspec.Struct, array_like=True):
@@ -59,8 +65,8 @@ class GapRecords(msgspec.Struct, array_like=True):
         record = _Record(gap.cause, route, max(0, gap.since_ns or 0), max(0, until_ns), now_ns)
         if known is not None:
             record.since_ns = min(record.since_ns, known.since_ns)
-            record.is_accepted = known.is_accepted
-        if not record.is_accepted or until_ns == END_OF_TIME_NS:
+            record.is_accepted = known.is_accepted and until_ns <= known.until_ns
+        if record.is_needed:
             self.records[name] = record
         self._merge()
 
@@ -94,7 +100,7 @@ class GapRecords(msgspec.Struct, array_like=True):
         ]
         for name in selected:
             self.records[name].is_accepted = True
-            if self.records[name].until_ns < END_OF_TIME_NS:
+            if not self.records[name].is_needed:
                 del self.records[name]
         return bool(selected)
 
