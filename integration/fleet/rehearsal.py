@@ -335,6 +335,9 @@ class _Fleet:
             await asyncio.to_thread(station.join, self._centre)
             await self._wait_for_row("rollups", _next_window_s(), f"device = '{station.name}'")
         await self._rewind(self._centre, "totals")
+        await until_empty(
+            "rewinds", lambda: re.findall("seek_backward|rewinding", self._centre.meshfold("consumer", "ls"))
+        )
         await self._wait_for_row("revenue", _next_window_s(), "NOT provisional")
         await asyncio.to_thread(self._centre.meshfold, "route", "purge", "--lost", "--yes")
 
