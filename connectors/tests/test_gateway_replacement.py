@@ -16,6 +16,9 @@ from mesh.tests.log.test_progress_reports import read
 from meshfold.connectors import FileSource
 from meshfold.testing import GatewayApp, SimulatedMesh
 from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.writing.announcements import Announcements
+from meshfold_mesh.log.writing.sender import VERIFY_S
+from meshfold_mesh.log.writing.writer import RouteWriter
 from meshfold_native import report_gaps
 
 pytestmark = pytest.mark.slow
@@ -236,6 +239,57 @@ async def test_a_restored_gateway_counts_each_reading_once(
     assert not await store.gaps(ROWS)
     if not local:
         assert [event.value for event in await store.office.history(RAW, key="west")] == list(range(46))
+
+
+async def test_totals_do_not_wait_for_a_backlog_that_a_restore_has_lost(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    store = Store(mesh, tmp_path)
+    await store.start()
+    totals: list[int] = []
+    rows = store.office.graph.pipe(ROWS).key_by(lambda _: "all")
+    rows.window(width="5s", aggregate=mf.count()).results("final").observe(totals.append)
+    store.office.read(ROWS, since="first")
+    await store.measure(range(7), "east")
+    await store.take_image()
+    with monkeypatch.context() as patch:
+        # The disk is lost before the end of a backlog is sent.
+        patch.setattr(Announcements, "is_due", property(lambda own: not own.is_announced))
+        patch.setattr(Announcements, "end", staticmethod(list))
+        await store.measure(range(7, 12), "east")
+        store.restore()
+    await mesh.start("store")
+    await store.measure(range(12, 21), "east")
+    await mesh.until(lambda: totals == [1, 1, 1, 1], within="15s")
+
+
+@pytest.mark.parametrize("is_only_task", [True, False], ids=["to the pipeline", "to all outboxes"])
+async def test_a_slow_response_of_the_voters_causes_no_gap_after_a_restore(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_only_task: bool
+) -> None:
+    store = Store(simulated_mesh, tmp_path)
+    await store.start()
+    await store.measure(range(7))
+    await store.take_image()
+    await store.measure(range(7, 23))
+    store.restore()
+    declare = RouteWriter.declare
+    until_s = time.time() + 9
+
+    async def declare_slowly(writer: RouteWriter) -> Any:
+        if time.time() < until_s and not (is_only_task and writer.outbox.rows.is_shared):
+            await asyncio.sleep(VERIFY_S + 1)
+        return await declare(writer)
+
+    monkeypatch.setattr(RouteWriter, "declare", declare_slowly)
+    await simulated_mesh.start("store")
+    await store.measure(range(23, 31))
+    await simulated_mesh.advance(6)
+    await store.measure(range(31, 36))
+    await store.measure(range(36, 41))
+    await store.assert_exact(40)
+    assert not await store.gaps(ROWS)
 
 
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])

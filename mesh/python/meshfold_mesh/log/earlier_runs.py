@@ -100,7 +100,11 @@ class EarlierRuns:
             await poll_until(
                 lambda: sender.started or sender.error or not sender.is_online or now_ms() >= until_ms
             )
+            if sender.started and not sender.is_purged:
+                await sender.retry_restore_check((until_ms - now_ms()) / 1000)
             self._has_waited = sender.started or now_ms() >= until_ms
+        if writer.announcements is not None:
+            await writer.announcements.apply_check()
         restore = self._restores.found.get(writer.route.address)
         if restore is not None and restore != self.restore:
             self.restore = restore

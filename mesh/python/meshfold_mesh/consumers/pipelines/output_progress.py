@@ -7,7 +7,8 @@ Invariants:
 - Each run begins with a report of all origins, so what has not been reported needs no checkpoint.
 - The longer an output has had no results, the rarer its reports are. So an alarm that stays silent costs as
   little as a quiet producer.
-- If a retired node could sign reports in the task's name, each run withdraws all earlier ones once.
+- If a retired node could sign reports in the task's name, or this node was restored from an image, each run
+  withdraws all earlier ones once.
 """
 
 from __future__ import annotations

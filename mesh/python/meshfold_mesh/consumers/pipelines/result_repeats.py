@@ -57,6 +57,8 @@ class ResultRepeats:
         self._restores: dict[str, Restore] = {}
         self._partial_ns: dict[str, int] = {}
         self._reports: dict[str, Report] = {}
+        #: whether readers may still wait for a backlog or an origin that only the lost runs knew of
+        self.needs_reset = False
 
     @classmethod
     def of(
@@ -149,6 +151,7 @@ class ResultRepeats:
             if self._newest_ns.get(output, 0) <= restore.found_ns:
                 self._report(output).gap(Gap("lost", None, restore.found_ns))
         self._restores[output] = restore
+        self.needs_reset = True
 
     def _report(self, output: str) -> Report:
         return self._reports.setdefault(output, Report())

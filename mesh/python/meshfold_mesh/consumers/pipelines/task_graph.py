@@ -369,6 +369,9 @@ class TaskGraph:
         outputs = self._take_outputs()
         gaps = self.rebuild.reports_before(outputs)
         if (progress := self.task.progress) is not None:
+            if self.repeats is not None and self.repeats.needs_reset and self.rewind is None:
+                self.repeats.needs_reset = False
+                progress.plan_reset()
             with_reports = progress.around(outputs)
             outputs = outputs if self._is_silent else with_reports
         outputs = [*gaps, *outputs]

@@ -90,10 +90,21 @@ class Announcements:
         await poll_until(lambda: not outboxes.is_loading)
         of_route = [own for own in outboxes.readable if own.address == rows.address and not own.is_local]
         early = [await _sends_early(own) for own in of_route if own.last_at_start]
-        if restore := await restores.check(of_route, declared, sends_early=any(early) or not early):
+        await restores.check(of_route, declared, sends_early=any(early) or not early)
+        await self.apply_check()
+
+    async def apply_check(self) -> None:
+        """Take the result of the check by any outbox of the route. Raises the errors of `LocalStore`."""
+        restores = self._log.restores
+        outbox = self._outbox
+        rows = outbox.rows
+        if rows.name in restores.checked or rows.address.text not in restores.found or not outbox.is_open:
+            return
+        if restore := restores.found[rows.address.text]:
             newest = await outbox.read(outbox.last_batch - 1, outbox.last_batch, 1)
             is_later = any(row.at_ms * 10**6 > restore.stored_ns for row in newest)
-            restores.unstated[rows.name] = restore, is_later or outbox.last_batch > rows.last_at_start
+            if rows.name not in restores.checked:
+                restores.unstated[rows.name] = restore, is_later or outbox.last_batch > rows.last_at_start
         restores.checked.add(rows.name)
 
     async def load_gaps(self) -> None:

@@ -249,6 +249,24 @@ class OutboxSender:
         self._answered = declared is not None
         self._unconfirmed = self._damaged = self._has_conflict = False
 
+    async def retry_restore_check(self, timeout_s: float) -> None:
+        """Ask again while the node hears the voters, because `VERIFY_S` is too short for a slow connection.
+
+        It raises the errors of `LocalStore`.
+        """
+        log = self._log
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while log.policy_sync.hears_voters and self._route.address not in log.restores.found:
+                    try:
+                        declared = await self._declare()
+                    except TRANSIENT:
+                        await asyncio.sleep(RETRY_S)
+                    except MeshfoldError:
+                        return  # The next verification reports it.
+                    else:
+                        return await self._check_restore(declared)
+
     async def _check_restore(self, declared: DeclareResponse) -> None:
         if self._announcements is not None:
             await self._announcements.check_restore(declared)
