@@ -79,6 +79,7 @@ async def test_schemathesis_finds_no_departure_from_the_document(tmp_path: Path,
             # A value must also match the schema of its route, and cursors and receipts are opaque.
             *("--checks", "all", "--exclude-checks", "positive_data_acceptance"),
             *("--max-examples", "10", "--request-timeout", "60", "--suppress-health-check", "all"),
+            *("--max-response-time", "60"),
             cwd=tmp_path,
             env=os.environ | {"SCHEMATHESIS_HOOKS": str(Path(__file__).with_name("schemathesis_hooks.py"))},
         )
