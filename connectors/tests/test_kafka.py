@@ -25,10 +25,11 @@ from connectors.tests.support.direct import (
     opened,
     read_until,
 )
+from connectors.tests.support.origins import check_slower_origin
 from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import KafkaSink, KafkaSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
-from meshfold_connectors.conformance.harness import NUMBERS
+from meshfold_connectors.conformance.harness import NUMBERS, Harness
 
 pytestmark = pytest.mark.peers
 
@@ -227,3 +228,14 @@ async def test_messages_that_expand_are_spread_over_several_reads(kafka: Read) -
 async def test_the_trace_context_passes_through(kafka: Read) -> None:
     await kafka.start()
     await check_trace_round_trip(KafkaSink(kafka.url, topic="numbers"), kafka.connector()())
+
+
+async def test_a_total_waits_for_the_slower_partition(kafka: Read, bench: Harness) -> None:
+    async def send(partition: int, value: int, time_ms: int) -> None:
+        producer = Producer(kafka.client | {"enable.idempotence": True})
+        producer.produce("numbers", b"%d" % value, partition=partition, timestamp=time_ms)
+        assert not await asyncio.to_thread(producer.flush, 60)
+
+    kafka.settings["num.partitions"] = 2
+    await kafka.start()
+    await check_slower_origin(bench, kafka.connector()(), send)

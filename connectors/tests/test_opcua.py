@@ -15,10 +15,12 @@ import pytest
 
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import opened, read_until
+from connectors.tests.support.origins import check_slower_origin
 from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import OpcUa, Reading, Source, Tls
 from meshfold.connectors.conformance import SourceConformance
 from meshfold.core.errors import Rejected
+from meshfold_connectors.conformance.harness import Harness
 
 pytestmark = pytest.mark.peers
 
@@ -118,3 +120,11 @@ async def test_encryption_with_a_pinned_certificate_and_a_login(
         with pytest.raises(Exception, match="Bad|ertificate|onnection"):
             async with opened(source):
                 pass
+
+
+async def test_a_total_waits_for_the_slower_variable(peer: Machine, bench: Harness) -> None:
+    async def send(variable: int, value: int, time_ms: int) -> None:
+        peer.tell(name=list(NODES)[variable], value=value, time=time_ms)
+
+    await peer.start()
+    await check_slower_origin(bench, peer.connector()(), send)
