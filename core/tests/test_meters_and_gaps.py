@@ -76,6 +76,18 @@ def test_a_value_without_a_match_counts_in_the_window_of_its_own_time() -> None:
         assert counts == [2, 3]
 
 
+def test_a_window_waits_for_the_values_without_a_match_while_the_other_input_is_silent() -> None:
+    counts: list[int] = []
+    with mf.Graph() as graph:
+        joined = graph.pipe(IN).interval_join(OTHER, "1s", missing="none")
+        joined.window(width="1m", aggregate=mf.count()).observe(counts.append)
+        graph.publish(OTHER, 1.0, key="b", time=30 * S)
+        for second in (10, 20, 50, 70, 200):
+            graph.publish(IN, 1.0, key="a", time=second * S)
+        graph.publish(OTHER, 1.0, key="b", time=200 * S)
+        assert counts == [3, 1]
+
+
 def test_a_value_without_a_match_is_emitted_when_its_interval_has_passed() -> None:
     pairs: list[tuple[float, float | None]] = []
     with mf.Graph() as graph:

@@ -6,6 +6,8 @@ Mosquitto numbers the messages of a session consecutively, including those that 
 
 from typing import Final
 
+__all__ = ("PacketIds",)
+
 IDS: Final = 65_535
 #: After so many consecutive identifiers, the broker is assumed to count. Mosquitto queues 1,000 by default.
 CONSECUTIVE_MIN: Final = 100

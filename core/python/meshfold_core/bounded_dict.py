@@ -3,6 +3,8 @@
 from collections import OrderedDict
 from typing import TypeVar
 
+__all__ = ("BoundedDict",)
+
 K = TypeVar("K")
 V = TypeVar("V")
 

@@ -125,8 +125,9 @@ struct Interval {
     /// The number of each key that has items.
     keys: Keyed<u64>,
     kept: Sorted<Place, Item>,
-    /// In a left join, the left ones among them that have had no match.
-    unmatched: Sorted<Place, ()>,
+    /// In a left join, the left ones among them that have had no match, each with the number of its origin. They hold
+    /// back its progress, because they may wait for origins that the later stages do not know as writers of their key.
+    unmatched: Sorted<Place, u64>,
     index: Index,
 }
 
@@ -210,7 +211,8 @@ impl Interval {
             let number = self.keys.touch_or(&key, || self.state.order).state;
             let place = (number, port, time, self.state.order);
             if !self.meet(port, (&key, number), time, &item, out) && self.is_left && port == 0 {
-                self.unmatched.insert(place, ());
+                self.unmatched.insert(place, arrival.origin);
+                hold(&mut self.watermarks, arrival.origin, place);
             }
             item.origin = Origin::LOCAL;
             self.index.add(port, &item);
@@ -325,7 +327,9 @@ impl Interval {
         let mut has_met = false;
         for (place, other) in self.kept.range(from..=to) {
             has_met = true;
-            self.unmatched.remove(&place);
+            if let Some(origin) = self.unmatched.remove(&place) {
+                release(&mut self.watermarks, origin, place);
+            }
             let mut made = item.clone().made();
             made.time = time.max(place.2);
             made.also(other);
@@ -391,7 +395,8 @@ impl Interval {
             self.watermarks
                 .lose(Cause::StateLimit, &key, (place.2, place.2), out);
         }
-        if self.unmatched.remove(&place).is_some() {
+        if let Some(origin) = self.unmatched.remove(&place) {
+            release(&mut self.watermarks, origin, place);
             let mut made = gone.made();
             made.value = Value::List([std::mem::take(&mut made.value), Value::None].into());
             (made.time, made.ingest) = (place.2, made.ingest.max(out.now));
@@ -428,6 +433,14 @@ impl Interval {
         }
         !places.is_empty()
     }
+}
+
+fn hold(watermarks: &mut Watermarks, origin: u64, (.., time, order): Place) {
+    watermarks.hold(origin, time.saturating_add(watermarks.clock.delay), order);
+}
+
+fn release(watermarks: &mut Watermarks, origin: u64, (.., time, order): Place) {
+    watermarks.release(origin, time.saturating_add(watermarks.clock.delay), order);
 }
 
 fn reject(port: usize, mut item: Item, reason: DropReason, out: &mut Out) {
@@ -471,7 +484,7 @@ impl Operator for Interval {
     }
 
     fn on_end(&mut self, _now: i64, out: &mut Out) {
-        let mut places: Vec<_> = self.unmatched.range(..).map(|(place, ())| place).collect();
+        let mut places: Vec<_> = self.unmatched.range(..).map(|(place, _)| place).collect();
         places.sort_unstable_by_key(|place| (place.2, place.3));
         for place in places {
             self.remove(place, 0, out);
@@ -526,6 +539,9 @@ impl Operator for Interval {
         for (place, item) in self.kept.range(..) {
             self.index.add(place.1.min(1), item);
         }
+        for (place, origin) in self.unmatched.range(..) {
+            hold(&mut self.watermarks, *origin, place);
+        }
         Ok(())
     }
 
@@ -543,7 +559,11 @@ impl Operator for Interval {
                 Undone::Returns => self.index.add(place.1, item),
             });
         self.keys.roll_back();
-        self.unmatched.roll_back();
+        self.unmatched
+            .roll_back_with(|undone, place, origin| match undone {
+                Undone::Leaves => release(&mut self.watermarks, *origin, place),
+                Undone::Returns => hold(&mut self.watermarks, *origin, place),
+            });
         self.watermarks.roll_back();
         self.state = self.at_savepoint;
         Ok(())

@@ -17,7 +17,7 @@ from testing.tests.differential.plan import DAY_S, LOSSES, Fault, draw_plan
 ENGINE_SEEDS = range(1, 301)
 MESH_SEEDS = range(1, 31)
 #: Further seeds that have found faults in the order of timers, and in the writers of a key.
-REWIND_SEEDS = (149, 190)
+REWIND_SEEDS = (149, 190, 231)
 #: With rewinds, its copy is behind two links, and has read results that are superseded later.
 LINK_SEED = 12
 

@@ -247,7 +247,7 @@ impl Watermarks {
     fn is_exhausted(&self) -> bool {
         self.slowest.iter().all(BTreeSet::is_empty)
             && self.state.inputs[0].has_begun
-            && self.holds.is_empty()
+            && self.held_at(0) >= self.now.saturating_add(WAIT_MAX)
             && self.overdue(self.now.saturating_add(WAIT_MAX)).is_none()
     }
 

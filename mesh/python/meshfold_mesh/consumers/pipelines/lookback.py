@@ -102,7 +102,8 @@ def lookahead_ns(graph: Graph) -> int:
     stages = [stage for info in graph.operators() for stage in info.stages]
     if any(map(_sets_time, stages)):
         return END_OF_TIME_NS
-    return sum(int(stage.config.get("ns", 0)) for stage in stages if stage.kind in _PACING)
+    paced_ns = sum(int(stage.config.get("ns", 0)) for stage in stages if stage.kind in _PACING)
+    return paced_ns + sum(int(stage.config["after"]) for stage in stages if stage.kind == "left_join")
 
 
 def window_ns(graph: Graph) -> int:
