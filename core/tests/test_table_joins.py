@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
+from meshfold_core.operators.operator import Operator
 from meshfold_native import set_storage_time
 
 DAY = 86_400 * 10**9
@@ -128,7 +129,7 @@ def test_a_lookup_by_an_expression_keeps_the_device_and_key_for_later_stages(see
     sums = mf.route("plant/test/sums", int)
     found: list[mf.Event[int]] = []
 
-    def start() -> tuple[mf.Graph, mf.Operator]:
+    def start() -> tuple[mf.Graph, Operator]:
         graph = mf.Graph()
         graph.observe(sums, found.append)
         by = (mf.value, mf.key)
