@@ -33,6 +33,7 @@ def check(seed: int, *, in_mesh: bool, with_rewinds: bool = False, has_link: boo
     "seeds",
     [
         ENGINE_SEEDS[:10],
+        range(114, 115),  # a left join holds a value for nine days
         pytest.param(ENGINE_SEEDS[10:100], marks=pytest.mark.slow),
         pytest.param(ENGINE_SEEDS[100:], marks=pytest.mark.soak),
     ],

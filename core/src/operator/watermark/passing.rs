@@ -236,6 +236,19 @@ impl Watermarks {
         }
     }
 
+    /// Repeat the progress of the origins that are held back, so that the later stages do not take them for offline.
+    pub(super) fn renew_held(&self, out: &mut Out) {
+        for (number, known) in self.origins.range(..) {
+            if let Some(told) = known
+                .told
+                .filter(|_| self.held_at(number) < known.watermark)
+            {
+                let news = self.news(told, known.root, known.is_derived);
+                self.tell(self.output_id(known.port, known.id), news, out);
+            }
+        }
+    }
+
     /// Return the last time of the merged origin that was passed on, unless that origin has ended.
     #[inline]
     pub(super) fn merged_told(&self) -> Option<i64> {

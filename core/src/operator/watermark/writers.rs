@@ -451,5 +451,6 @@ impl Watermarks {
         self.forget_passed_gaps(out);
         self.end(&idle);
         self.renew_merged(out);
+        self.renew_held(out);
     }
 }
