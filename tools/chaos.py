@@ -111,6 +111,8 @@ class Faults:
     async def fill_disk(self, name: str) -> None:
         """Let every write of a node or a server fail beyond the first 4 KiB of a file."""
         pid = self._mesh.pid(name)
+        if sys.platform != "linux":
+            raise OSError("this needs Linux")
         before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
         await self.lasts("full disk", name)

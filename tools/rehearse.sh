@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Rehearse a release: tools/rehearse.sh [upgrade] [hosts] [power] [restore] [kubernetes] [fleet] [platforms]
 #
-# Runs all parts by default. `platforms` consists of `arm` and `pythons`. `fleet` consists of `fleet_simulated`, `fleet_processes` and `fleet_kubernetes`.
+# Runs all parts by default. `platforms` consists of `arm`, `macos` and `pythons`. `fleet` consists of `fleet_simulated`, `fleet_processes` and `fleet_kubernetes`.
 # All but `upgrade` need root on Debian, Go and micromamba.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -15,6 +15,11 @@ part_power() { tests integration/test_handbook.py -m rehearsal -k power_cuts; }
 part_restore() { tests integration/test_handbook.py -m rehearsal -k restores; }
 part_kubernetes() { tools/cluster_test.sh -m rehearsal -k test_release; }
 part_arm() { tests integration/test_arm.py -m rehearsal; }
+
+part_macos() {
+    .venv/bin/mypy --platform darwin --cache-dir target/mypy-darwin
+    .venv/bin/pyright --pythonplatform Darwin
+}
 
 # Run `make test` in a clone, with the oldest and the newest Python among the classifiers of the package.
 part_pythons() {
@@ -46,6 +51,7 @@ part_fleet() {
 
 part_platforms() {
     part_arm
+    part_macos
     part_pythons
 }
 

@@ -13,6 +13,7 @@ import os
 import re
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 import traceback
@@ -258,6 +259,8 @@ class Bench(contextlib.ExitStack):
             samples.with_suffix(".txt").write_text(profiles.table(self._pids, samples, usage.processor_s))
 
     def _used(self) -> Usage:
+        if sys.platform != "linux":
+            raise OSError("this needs Linux")
         usage = Usage(time.monotonic())
         by_pid = _client_bytes(self._port)
         for name, pid in self._pids.items():

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import sys
 import time
 from collections import Counter
 from pathlib import Path
@@ -104,6 +105,8 @@ class Changelog:
                 self.outputs = []
                 changes = msgspec.msgpack.encode(dict(outputs))
                 await self.stream.publish("power.changes", changes)
+                if sys.platform != "linux":
+                    raise OSError("this needs Linux")
                 os.write(file, changes)
                 os.fdatasync(file)
                 await self.stream.publish("power.totals", msgspec.msgpack.encode(outputs))

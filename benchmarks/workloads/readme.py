@@ -10,6 +10,7 @@ import asyncio
 import itertools
 import json
 import os
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
@@ -146,6 +147,8 @@ class _Journal:
             self.write(b"")
 
     def write(self, data: bytes) -> None:
+        if sys.platform != "linux":
+            raise OSError("this needs Linux")
         os.pwrite(self._file, data.ljust(BLOCK_BYTES), next(self._blocks) * BLOCK_BYTES)
         os.fdatasync(self._file)
 

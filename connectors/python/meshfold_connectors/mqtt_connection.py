@@ -225,7 +225,7 @@ class MqttConnection:
         self._cork(False)
 
     def _cork(self, is_corked: bool) -> None:
-        if sys.platform == "linux" and isinstance(connection := self.client.socket(), socket.socket):
+        if isinstance(connection := self.client.socket(), socket.socket) and sys.platform == "linux":
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, is_corked)
 
     def _has_decrypted_bytes(self) -> bool:

@@ -206,6 +206,9 @@ async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mes
                     await store(edge, shared, [1] * 5)
                     await asyncio.sleep(POLL_S)
 
+        if sys.platform != "linux":
+            pytest.skip("prlimit needs Linux")
+
         async def fill_disk(pid: int) -> tuple[int, int]:
             before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
