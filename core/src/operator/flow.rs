@@ -3,7 +3,7 @@
 use serde_json::Value as Config;
 
 use super::{Out, Record};
-use crate::gap::{Gap, Scope};
+use crate::gap::{Cause, Gap, Scope};
 use crate::key;
 use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, digest};
 use crate::progress::News;
@@ -206,6 +206,8 @@ impl Keying {
             (Self::Device, Scope::Key(_), Some(device)) => {
                 Scope::Key(Some(key::without_device(device.into())))
             }
+            // Its writer has no keys, and no other scope has the names of the devices below a device.
+            (Self::Device, Scope::Device(_), _) if gap.cause == Cause::Rebuild => Scope::All,
             (Self::PerDevice, _, Some(device)) => Scope::Device(device.into()),
             _ => Scope::Writer,
         };

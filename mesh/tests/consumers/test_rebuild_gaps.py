@@ -112,6 +112,26 @@ async def test_only_the_device_whose_input_has_expired_is_tainted(simulated_mesh
     assert (await tainted(plant, RESULTS, device="cut"))[-1]
 
 
+async def test_a_state_with_the_name_of_its_device_as_key_is_tainted(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    fleet = mf.route("{device}/line/counts", int, retention="7d")
+    plant = await Plant.start(mesh)
+    cut = await mesh.start("cut")
+    await plant.workers(
+        lambda node: node.pipe(fleet).key_by(mf.device).scan(mf.count()).into(RESULTS, name="sums")
+    )
+    expiring = fleet.of("cut").with_options(retention_events=2)
+    for _ in range(6):
+        await cut.publish(expiring, 1, until="broker")
+    await mesh.advance(10)
+    await mesh.command("consumer seek sums --to first --yes")
+    await mesh.advance(5)
+    await cut.publish(expiring, 1, until="broker")
+    await mesh.advance(5)
+    last = (await plant.source.history(RESULTS))[-1]
+    assert (last.value, "STATE_PARTIAL" in last.taints) == (3, True)
+
+
 async def test_a_reset_window_whose_input_has_all_expired_is_a_gap(simulated_mesh: SimulatedMesh) -> None:
     numbers = NUMBERS.with_options(retention="5s")
 
