@@ -189,6 +189,63 @@ async def test_the_time_from_a_retirement_to_the_new_log_is_a_gap(
     assert (await store.rows("east"))[-1] == (30, 5, 5, False)
 
 
+async def test_a_rewind_taints_all_totals_between_a_retirement_and_the_new_log(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    store = Store(mesh, tmp_path)
+    await store.start()
+    await mesh.apply(
+        'roles.office = { reads = ["*/>"], reads_since = 2020-01-01 }\nnodes.office = ["office"]'
+    )
+    depot = await mesh.start("depot")
+    fleet = mf.route("{site}/cold/rows", Row, retention="30d")
+    depot.share(fleet.of("depot"))
+    totals = mf.route("office/cold/totals", int, retention="30d")
+    rows = store.office.pipe(fleet).key_by(lambda _: "all")
+    rows.window(width="5s", aggregate=mf.count()).into(totals, name="totals")
+
+    async def run_depot(until_s: int) -> None:
+        while time.time() < store.first_s + until_s:
+            # So many, that a replay releases its results in several steps.
+            depot.graph.publish_many(fleet.of("depot"), [Row(1, 1)] * 30)
+            await mesh.advance(1)
+
+    store.first_s = int(time.time()) // 5 * 5 - 5
+    await store.measure(range(6), "east")
+    mesh.kill("store")
+    await mesh.command("node retire store")
+    await run_depot(61)
+    await mesh.replace("store", GatewayApp(store.file))
+    await store.measure(range(52, 61), "east")
+    await run_depot(70)
+    await mesh.command("consumer seek totals --to first --node office --yes")
+    await mesh.advance(10)
+    is_tainted = {
+        (total.time + 1) // SECOND - store.first_s: "STATE_PARTIAL" in total.taints
+        for total in await store.office.history(totals)
+    }
+    assert [end for end in range(20, 61, 5) if not is_tainted[end]] == [60]
+
+
+async def test_a_gateway_that_is_restored_behind_a_slow_connection_repeats_nothing(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    store = Store(mesh, tmp_path)
+    await store.start()
+    await store.measure(range(7))
+    await store.take_image()
+    await store.measure(range(7, 23))
+    store.restore()
+    with mesh.delay("store", "400ms"):
+        await mesh.start("store")
+        await store.measure(range(23, 31))
+        await mesh.advance(40)
+    await store.assert_exact(30)
+    assert not await store.gaps(ROWS)
+
+
 async def test_only_old_readings_wait_for_a_connection(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
     mesh = simulated_mesh
     store = Store(mesh, tmp_path)

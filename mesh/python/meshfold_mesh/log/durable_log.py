@@ -632,6 +632,11 @@ class DurableLog:
         )
         return LogReader(broker, merged)
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the node has a connection to its broker."""
+        return self._connection.transport.connected
+
     async def stored_times(
         self,
         routes: Sequence[Route[Any]],

@@ -23,7 +23,7 @@ __all__ = ("RECENT_NS", "EarlierRuns")
 #: Seconds for which a query may make no progress, and between two queries.
 QUERY_S: Final = 30.0
 RETRY_S: Final = 5.0
-#: Seconds that input waits for the check for a restore: until the node is online, and from then on.
+#: Seconds that input waits for the check for a restore: until the node is connected, and for each later step.
 CONNECT_S: Final = 5.0
 CHECK_S: Final = 30.0
 #: For this long, input that may be a repeat also waits while the node is offline.
@@ -53,7 +53,6 @@ class EarlierRuns:
         self._producer_id = producer_id
         self._supersedes = supersedes
         self._is_loaded = False
-        self._connect_until_ms = me.started_mono_ms + 1000 * CONNECT_S
         self._has_waited = not self._restores.is_possible
         self.restore: Restore | None = None
         self.replaced_ns = 0 if me.predecessors is None else me.predecessors.replaced_ms * 10**6
@@ -75,6 +74,11 @@ class EarlierRuns:
         """Whether `fetch` can be expected to return soon."""
         return self._routes.log.policy_sync.hears_voters
 
+    @property
+    def _online_by_ms(self) -> float:
+        """After connecting, a node needs several more round trips until it is online."""
+        return self._me.started_mono_ms + 1000 * (CHECK_S if self._routes.log.is_connected else CONNECT_S)
+
     def gap_before(self, first_ns: int) -> tuple[int, int] | None:
         """Return the times from the retirement of a predecessor to the first reading that this node replays.
 
@@ -95,7 +99,7 @@ class EarlierRuns:
             self._is_loaded = True
         if not self._has_waited:
             now_ms = self._me.clock.mono_ms
-            await poll_until(lambda: sender.is_online or now_ms() >= self._connect_until_ms)
+            await poll_until(lambda: sender.is_online or now_ms() >= self._online_by_ms)
             until_ms = now_ms() + 1000 * CHECK_S
             await poll_until(
                 lambda: sender.started or sender.error or not sender.is_online or now_ms() >= until_ms

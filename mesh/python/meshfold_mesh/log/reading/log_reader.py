@@ -378,6 +378,10 @@ class LogReader:
             if (batch := await self.poll()) is not None:
                 yield batch
 
+    def include_gaps(self) -> None:
+        """Also return the progress reports at the broker that have gaps."""
+        self._broker.reads_gaps = True
+
     async def poll(self, *, join: bool = False) -> Batch | None:
         """Work on the next frame, and return its batch if that is new. It raises the errors of `next`.
 

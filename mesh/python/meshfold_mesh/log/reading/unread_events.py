@@ -22,7 +22,7 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.offset import PRODUCERS_MAX
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
-from meshfold_native import STORE_PRODUCER, Report, batch_times, push_progress
+from meshfold_native import STORE_PRODUCER, Report, batch_times, push_progress, report_gaps
 
 __all__ = ("RouteReport", "StoredTimes", "UnreadEvents", "has_one_writer", "release_report")
 
@@ -82,6 +82,13 @@ class _Section:
             if times_ns := [time_ns for time_ns in batch_times(batch.meta) if time_ns >= CLOCK_SET_NS]:
                 self.add_time(batch.route, min(times_ns))
 
+    def add_retirement_gaps(self, report: Batch) -> None:
+        """A replacement states the gap before its first event, and no origin makes results wait for that."""
+        with contextlib.suppress(DecodeError):
+            for gap in report_gaps(report.meta) if report.meta else ():
+                if gap.cause == "retired" and gap.since_ns is not None and gap.since_ns >= CLOCK_SET_NS:
+                    self.add_time(report.route, gap.since_ns)
+
     def absorb(self, later: _Section) -> None:
         self.end = max(self.end, later.end)
         self.own |= later.own
@@ -105,6 +112,8 @@ class StoredTimes:
         self.reordered = set[Route[Any]]()
         self._section_size = SECTION_EVENTS
         self._times = 0
+        #: the starts of the gaps since the last events
+        self._gaps = _Section()
 
     @classmethod
     async def read(
@@ -115,6 +124,7 @@ class StoredTimes:
         It ends early at an error, which the replay meets as well. A node that is offline reads its outboxes.
         """
         times = cls(input_time)
+        reader.include_gaps()
         async with reader:
             with contextlib.suppress(MeshfoldError):
                 while not reader.caught_up:
@@ -136,6 +146,12 @@ class StoredTimes:
 
     def add(self, batch: Batch, *, is_own: bool) -> None:
         """Add the next batch."""
+        producers = self.producers[batch.route]
+        if batch.late or (batch.gaps and batch.producer in producers):
+            self.reordered.add(batch.route)
+        if batch.is_progress:
+            self._gaps.add_retirement_gaps(batch)
+            return
         if self.sections[-1].size >= self._section_size:
             self._begin_section()
         section = self.sections[-1]
@@ -144,12 +160,11 @@ class StoredTimes:
             section.own[batch.source] = batch.last_seq
         else:
             section.end = batch.stored_ns, batch.seq
-        producers = self.producers[batch.route]
-        if batch.late or (batch.gaps and batch.producer in producers):
-            self.reordered.add(batch.route)
         if len(producers) < PRODUCERS_MAX or batch.producer in producers:
             producers[batch.producer] = self._input_time(batch)
         section.add_times(batch)
+        while self._gaps.earliest_ns:
+            section.add_time(*self._gaps.earliest_ns.popitem())
 
     def add_first(self, batch: Batch) -> None:
         """Add the batch before the offset."""
