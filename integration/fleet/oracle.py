@@ -31,14 +31,16 @@ Row = tuple[Any, ...]
 
 
 class LostReadings(NamedTuple):
-    """A gap: the seconds whose readings a station has measured, but can never upload."""
+    """A gap: the seconds whose readings a station has measured, but which are lost or have expired."""
 
     station: str
     seconds: range
+    #: the tables that lack them
+    tables: tuple[str, ...] = tuple(COLUMNS)
 
     def overlaps(self, table: str, row: Row) -> bool:
         is_in_range = self.seconds.start < row[0] < self.seconds.stop + WIDTHS_S[table]
-        return is_in_range and (table in SHARED or row[1] == self.station)
+        return is_in_range and table in self.tables and (table in SHARED or row[1] == self.station)
 
 
 def expected_rows(measured: list[Path], tariffs: Mapping[int, int]) -> batch.Tables:

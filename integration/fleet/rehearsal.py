@@ -38,8 +38,10 @@ SLOW = Speed(32_000, 0.15)
 #: The mean seconds between two faults of a station, and the longest outage.
 FAULT_EVERY_S = min(300, DURATION_S / 2)
 OUTAGE_S_MAX = min(120, DURATION_S / 5)
-#: It is longer than an outage, and than the operator needs for a repair, so expiry causes no gap.
+#: It is longer than an outage, and than the operator needs for a repair, so no window lacks expired input.
 RETENTION_S = max(330, DURATION_S / 3)
+#: The voters remove an event up to 30 s and a 32nd of the retention late, and a command takes some seconds.
+EXPIRY_DELAY_S = int(45 + RETENTION_S / 32)
 #: The seconds of readings that are only on a disk when it is lost.
 UNSENT_S = 15
 #: Warnings about recent events stay for ten minutes.
@@ -369,9 +371,17 @@ class _Fleet:
             log(findings)
             for command in commands:
                 log(f"{command}: {mesh.meshfold(*command.split(), '--yes')}")
+                if command.split()[2] == "alarms":
+                    self._add_expired_alarm_states()
             return True
 
         await until_empty(f"status suggests no rewind of {consumer}", lambda: not follow_status())
+
+    def _add_expired_alarm_states(self) -> None:
+        """After a rewind, the oldest retained roll-up of a station has no predecessor to compare with."""
+        oldest_s = int(time.time() - RETENTION_S)
+        seconds = range(oldest_s - EXPIRY_DELAY_S, oldest_s + 10)
+        self._gaps += [oracle.LostReadings(station.name, seconds, ("alarms",)) for station in self._stations]
 
     async def check_revision(self) -> None:
         recent = f"time > to_timestamp({time.time()})"
