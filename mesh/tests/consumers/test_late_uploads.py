@@ -272,7 +272,7 @@ async def test_a_failure_for_an_event_that_has_waited_loses_no_other(
         results.into(RESULTS, name="inverse")
 
     office, truck = await mesh.start(("office", app_of(declare)), "truck-1")
-    await office.publish(OTHER, 0.0, key="other")
+    await office.publish(OTHER, 0.0, device="depot", key="other")
     for litres in (1.0, 0.0, 2.0, 4.0):
         await truck.publish(FUEL.of(truck.name), litres, key="tank")
         await mesh.advance(3)

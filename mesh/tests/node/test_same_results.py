@@ -156,7 +156,7 @@ def join_case(key: str | None) -> Case:
     pairs = [Row(101, 2000, key), Row(201, 3000, key)]
     results = {
         "interval": pairs,
-        "left": [*pairs, Row(2, 11_000, key)],
+        "left": [*pairs, Row(2, 9000, key)],
         "latest": [*pairs, Row(202, 9000, key)],
         "lookup": [Row(101, 2000, key), Row(202, 9000, key)],
     }
