@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -159,6 +160,39 @@ def test_sigterm_drains_a_network_file(meshfold: Command) -> None:
     with running("network run desk.toml") as process:
         process.terminate()
         assert (process.stdout.read(), process.wait()) == ("rest [1]\n", 0)
+
+
+CRASHING = """
+import ctypes, resource
+from meshfold.actors import actor
+
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
+@actor
+def peek(address: int) -> bytes:
+    return ctypes.string_at(address)
+"""
+
+
+@pytest.mark.slow
+def test_an_actor_that_crashes_the_process_is_named(tmp_path: Path) -> None:
+    (tmp_path / "crashing.py").write_text(CRASHING)
+    (tmp_path / "desk.toml").write_text(
+        HEAD + 'actors.p = { use = "peek", run = "thread" }\ninitial = [{ port = "p.address", value = 0 }]'
+    )
+    command = [
+        sys.executable,
+        "-m",
+        "meshfold",
+        "network",
+        "run",
+        "desk.toml",
+        "--actors=crashing.py",
+        "--once",
+    ]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ended.returncode == -signal.SIGSEGV, ended.stderr
+    assert 'crashing.py", line 9 in peek' in ended.stderr
 
 
 @pytest.mark.slow

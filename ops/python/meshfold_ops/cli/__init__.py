@@ -1,5 +1,6 @@
 """The entry point of the `meshfold` command line."""
 
+import faulthandler
 import gc
 import os
 import sys
@@ -13,6 +14,9 @@ def main() -> None:
     """Run the command line. Ctrl-C exits without a traceback, even during imports."""
     import signal
 
+    if sys.__stderr__ is not None:
+        # Only the stack shows which actor or function has crashed the process in native code.
+        faulthandler.enable(sys.__stderr__)
     if os.getpid() == 1:
         # Process 1 of a container ignores signals for which it has no handler.
         for number in (signal.SIGTERM, signal.SIGHUP):
