@@ -161,8 +161,13 @@ def nothing_lost() -> Iterator[None]:
     assert eventually(lambda: meshfold("audit", "flow"))["unexplained"] == 0
 
 
+def uninstall(*options: str) -> None:
+    # Helm 4's default strategy can fail long before its timeout, while an object is still terminating.
+    run("helm", "uninstall", "demo", "--wait=legacy", "--cascade=foreground", TIMEOUT, *options)
+
+
 def remove_everything() -> None:
-    run("helm", "uninstall", "demo", "--ignore-not-found", "--wait", "--cascade=foreground", TIMEOUT)
+    uninstall("--ignore-not-found")
     run("kubectl", "delete", "pods,persistentvolumeclaims,secrets", "--all", TIMEOUT)
 
 
@@ -349,7 +354,7 @@ def test_upgrades_add_and_remove_voters_when_the_passphrase_is_there_and_keep_a_
 
 def test_uninstall_keeps_volumes_and_secrets_and_a_new_release_continues_the_mesh() -> None:
     before = voters()
-    run("helm", "uninstall", "demo", "--wait", "--cascade=foreground", TIMEOUT)
+    uninstall()
     left = run("kubectl", "get", "secrets,statefulsets,deployments,roles", "--output=name")
     assert left.split() == [f"secret/{name}" for name in (MESH, LINKS, CA, CERTIFICATE, ROOT)]
     install()
