@@ -227,6 +227,29 @@ async def test_a_skip_ends_a_grant(mesh: SimulatedMesh) -> None:
         guest.share(others)
 
 
+@pytest.mark.mesh(grace="30d")
+async def test_a_pipeline_that_fails_over_at_each_jump_of_a_skip_passes_its_progress_on(
+    mesh: SimulatedMesh, sensor: mf.Node
+) -> None:
+    minutes = mf.route("worker/sums/minutes", int, retention="forever")
+    days = mf.route("worker/sums/days", int, retention="forever")
+    final_s: list[float] = []
+
+    async def worker(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(COUNTS).window(width="1m", aggregate=mf.sum_()).into(minutes, name="minutes", failover=True)
+        node.pipe(minutes).window(width="1d", aggregate=mf.sum_()).into(days, name="days")
+        node.on(days, name="times")(lambda _: final_s.append(mesh.elapsed_s))
+
+    node = await mesh.start(worker)
+    await sensor.publish(COUNTS, 7)
+    await mesh.advance("4m")
+    assert list((await node.history(minutes)).values) == [7]
+    await mesh.skip("16d")
+    assert [(day.value, "STATE_PARTIAL" in day.taints) for day in await node.history(days)] == [(7, False)]
+    # A jump is three days.
+    assert final_s[0] < 7 * DAY_S
+
+
 async def test_a_link_carries_events_to_another_site_after_a_cut(
     mesh: SimulatedMesh, sensor: mf.Node
 ) -> None:

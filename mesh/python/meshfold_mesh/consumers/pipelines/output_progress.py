@@ -5,6 +5,7 @@ With them, the readers of a route wait for the same origins as a later stage of 
 Invariants:
 - A report is an output of the checkpoint whose state it describes, so it never overtakes a result.
 - Each run begins with a report of all origins, so what has not been reported needs no checkpoint.
+- A run reports at once when it has first caught up, so that a series of short runs also passes progress on.
 - The longer an output has had no results, the rarer its reports are. So an alarm that stays silent costs as
   little as a quiet producer.
 - If a retired node could sign reports in the task's name, or this node was restored from an image, each run
@@ -74,6 +75,8 @@ class _Output:
         self.result_ns = now_ns(graph)
         #: that at which it withdraws the earlier reports
         self.reset_ns = math.inf
+        #: whether its next report does not wait for an interval
+        self.is_urgent = False
         self._retention = ShareOptions.of(route).retention
 
     @property
@@ -104,11 +107,14 @@ class OutputProgress:
         self._outputs = [
             _Output(graph, route, _stages_hash(route, operators), epoch_seed, age_ns) for route in routes
         ]
-        self._is_awaited = False
+        self._has_caught_up = False
 
     def caught_up(self) -> None:
-        """Record that a partition has read all input. Readers wait for its report, even an empty one."""
-        self._is_awaited = bool(self._siblings)
+        """Record that the task has read all input."""
+        if not self._has_caught_up:
+            self._has_caught_up = True
+            for output in self._outputs:
+                output.is_urgent = progress_interval(self._graph, output.announcer) is not None
 
     def plan_reset(self) -> None:
         """Withdraw what earlier reports have stated, unless it is a part of this run's state."""
@@ -123,7 +129,11 @@ class OutputProgress:
     def _due_s(self, output: _Output) -> float:
         interval_ns = progress_interval(self._graph, output.announcer)
         if interval_ns is None:
-            due_ns = -math.inf if self._is_awaited and output.reported_ns == -math.inf else math.inf
+            # Readers wait for the first report of a partition, even an empty one.
+            is_awaited = self._has_caught_up and self._siblings and output.reported_ns == -math.inf
+            due_ns = -math.inf if is_awaited else math.inf
+        elif output.is_urgent:
+            due_ns = -math.inf
         else:
             due_ns = output.reported_ns + (interval_ns and max(interval_ns, output.pause_ns))
         return max(0.0, min(due_ns, output.reset_ns) - now_ns(self._graph)) / 1e9
@@ -142,7 +152,7 @@ class OutputProgress:
             if output.route.address in written:
                 output.result_ns = now_ns(self._graph)
             if self._due_s(output) <= 0:
-                output.reported_ns = now_ns(self._graph)
+                output.reported_ns, output.is_urgent = now_ns(self._graph), False
                 if resets := output.reset_ns <= output.reported_ns:
                     output.reset_ns = math.inf
                 first, last = take_progress(self._graph, output.announcer, self._siblings, resets)
