@@ -5,7 +5,8 @@ With them, the readers of a route wait for the same origins as a later stage of 
 Invariants:
 - A report is an output of the checkpoint whose state it describes, so it never overtakes a result.
 - Each run begins with a report of all origins, so what has not been reported needs no checkpoint.
-- A run reports at once when it has first caught up, so that a series of short runs also passes progress on.
+- The first report may only repeat the checkpoint. The second follows as soon as the run has caught up, so
+  that a series of short runs also passes progress on.
 - The longer an output has had no results, the rarer its reports are. So an alarm that stays silent costs as
   little as a quiet producer.
 - If a retired node could sign reports in the task's name, or this node was restored from an image, each run
@@ -75,6 +76,8 @@ class _Output:
         self.result_ns = now_ns(graph)
         #: that at which it withdraws the earlier reports
         self.reset_ns = math.inf
+        #: the number of its reports in this run
+        self.reports = 0
         #: whether its next report does not wait for an interval
         self.is_urgent = False
         self._retention = ShareOptions.of(route).retention
@@ -114,7 +117,8 @@ class OutputProgress:
         if not self._has_caught_up:
             self._has_caught_up = True
             for output in self._outputs:
-                output.is_urgent = progress_interval(self._graph, output.announcer) is not None
+                if output.reports == 1:
+                    output.is_urgent = progress_interval(self._graph, output.announcer) is not None
 
     def plan_reset(self) -> None:
         """Withdraw what earlier reports have stated, unless it is a part of this run's state."""
@@ -130,7 +134,7 @@ class OutputProgress:
         interval_ns = progress_interval(self._graph, output.announcer)
         if interval_ns is None:
             # Readers wait for the first report of a partition, even an empty one.
-            is_awaited = self._has_caught_up and self._siblings and output.reported_ns == -math.inf
+            is_awaited = self._has_caught_up and self._siblings and not output.reports
             due_ns = -math.inf if is_awaited else math.inf
         elif output.is_urgent:
             due_ns = -math.inf
@@ -153,6 +157,7 @@ class OutputProgress:
                 output.result_ns = now_ns(self._graph)
             if self._due_s(output) <= 0:
                 output.reported_ns, output.is_urgent = now_ns(self._graph), False
+                output.reports += 1
                 if resets := output.reset_ns <= output.reported_ns:
                     output.reset_ns = math.inf
                 first, last = take_progress(self._graph, output.announcer, self._siblings, resets)
