@@ -156,7 +156,8 @@ class OutputProgress:
             if output.route.address in written:
                 output.result_ns = now_ns(self._graph)
             if self._due_s(output) <= 0:
-                output.reported_ns, output.is_urgent = now_ns(self._graph), False
+                output.reported_ns = now_ns(self._graph)
+                output.is_urgent = False
                 output.reports += 1
                 if resets := output.reset_ns <= output.reported_ns:
                     output.reset_ns = math.inf
