@@ -189,7 +189,9 @@ async def test_a_rewind_of_its_own_keeps_waiting_for_the_one_upstream(simulated_
     await chain.fill(*READINGS)
     await mesh.stop("w1")
     await chain.rewind(ends=False)
-    await mesh.command("consumer seek hours --to first --yes")
+    seek = "consumer seek hours --to first --yes"
+    assert "rewind upstream" in (await mesh.command(seek)).out
+    assert "rewind upstream" in (await mesh.command(seek, check=False)).err
     await mesh.restart("w1")
     await chain.settle()
     assert await chain.values(TOTALS) == [11, 21, 24]

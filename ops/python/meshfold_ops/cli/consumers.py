@@ -338,13 +338,15 @@ def _seek(
     warning = ""
     downstream = Downstream()
     is_filtered = False
+    follows_rewinds = False
 
     async def operation(client: Node) -> list[CommandResult | None]:
-        nonlocal warning, downstream, is_filtered
+        nonlocal warning, downstream, is_filtered, follows_rewinds
         tasks = await find_consumer(client, name, node)
         is_filtered = any(count.partition for task in tasks for count in task.stored)
         effects = [effect]
         if action in ("seek_backward", "reset"):
+            follows_rewinds = tasks[0].kind == "pipeline"
             downstream = await downstream_of(client, tasks, action)
             warning = _replay_warning(_whole_consumer(tasks), downstream)
             effects += ["its new results supersede the earlier ones"] * (tasks[0].kind == "pipeline")
@@ -368,9 +370,10 @@ def _seek(
     if refusal:
         line = f"{name} cannot {verb}: {refusal}"
     elif not is_applied:
+        order = ", after any rewind upstream" if follows_rewinds else ""
         line = (
-            f"{name} will {verb} as soon as it runs and reaches a voter; `meshfold consumer cancel` cancels"
-            " the command"
+            f"{name} will {verb} as soon as it runs and reaches a voter{order};"
+            " `meshfold consumer cancel` cancels the command"
         )
     else:
         line = f"{name} has applied the command {action}" + (

@@ -593,7 +593,8 @@ class ConsumerRecords:
                 if waiting and waiting.id != query.id and not (waiting.is_downstream and is_backward):
                     raise WiringError(
                         f"the consumer {name} has not applied the command {waiting.action} yet",
-                        fix="start it first, or withdraw that command with `meshfold consumer cancel`",
+                        fix="start it if it is stopped, and let any rewind upstream finish;"
+                        " or cancel that command with `meshfold consumer cancel`",
                         item=name,
                     )
             downstream = Downstream()
