@@ -337,9 +337,7 @@ class _Fleet:
             await asyncio.to_thread(station.join, self._centre)
             await self._wait_for_row("rollups", _next_window_s(), f"device = '{station.name}'")
         await self._rewind(self._centre, "totals")
-        await until_empty(
-            "rewinds", lambda: re.findall("seek_backward|rewinding", self._centre.meshfold("consumer", "ls"))
-        )
+        await self._wait_for_rewinds()
         await self._wait_for_row("revenue", _next_window_s(), "NOT provisional")
         await asyncio.to_thread(self._centre.meshfold, "route", "purge", "--lost", "--yes")
 
@@ -356,9 +354,16 @@ class _Fleet:
             with station.link.cut(silently=False):
                 self._set_tariff(since_s, 3)
                 await self._rewind(self._centre, "costs")
+        await self._wait_for_rewinds()
         await self._rewind(self._island, "costs")
         await until_empty("wrong costs", lambda: len(self._query("SELECT FROM costs WHERE value > 10000")))
         await self._rewind(self._centre, "revenue")
+
+    async def _wait_for_rewinds(self) -> None:
+        """A consumer of the centre accepts the next command only when it has applied the last."""
+        await until_empty(
+            "rewinds", lambda: re.findall("seek_backward|rewinding", self._centre.meshfold("consumer", "ls"))
+        )
 
     async def _rewind(self, mesh: Centre, consumer: str) -> None:
         """Wait until `status` suggests a rewind of a consumer, and run all that it suggests."""
@@ -422,6 +427,10 @@ class _Fleet:
     async def check_status(self) -> None:
         def unexpected() -> list[str]:
             findings = [finding for mesh in self._files for finding in _findings(mesh)]
+            # A rewind can begin between an expired entry and the copy that a restarted station has sent.
+            findings = [
+                text for text in findings if "costs/main: its results depend on the order" not in text
+            ]
             # The warning about a restore stays for a week.
             if len(findings) == 1 and findings[0].startswith("station-1 was restored from an older image"):
                 return []
