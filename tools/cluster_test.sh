@@ -16,7 +16,8 @@ if [[ ! -x /usr/lib/cni/bridge ]] || ! command -v containerd >/dev/null; then
     apt-get install --yes --quiet=2 --no-install-recommends containerd containernetworking-plugins conntrack iproute2 iptables
 fi
 if [[ -z ${MESHFOLD_TEST_IMAGE:-} ]]; then
-    make bootstrap
+    [[ -x .venv/bin/python ]] || make bootstrap
+    .ci/install-programs "$PWD/target/programs" >&2
     DOCKER_HOST=$(tools/docker.sh start)
     trap 'tools/docker.sh stop' EXIT
     export DOCKER_HOST MESHFOLD_TEST_IMAGE=meshfold-test/node:ci

@@ -8,13 +8,13 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 # A test that lacks a program must fail here, not be skipped.
 export CI=true
 
-DOCKER_HOST=$(tools/docker.sh start)
 programs=$(mktemp -d)
 trap 'tools/docker.sh stop; rm -rf "$programs"' EXIT
 # The example of a whole plant needs PostgreSQL, which runs as another user.
 chmod 755 "$programs"
 .ci/install-programs "$programs" >&2
 export PATH="$PATH:$programs"
+DOCKER_HOST=$(tools/docker.sh start)
 MESHFOLD_TEST_JAEGER=$(tools/build_jaeger.sh)
 export DOCKER_HOST MESHFOLD_TEST_JAEGER MESHFOLD_TEST_IMAGE=meshfold-test/node:ci
 MESHFOLD_TEST_NATS_IMAGE=$(tools/nats_image.sh)

@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
 # A Docker engine for the container tests: export DOCKER_HOST=$(tools/docker.sh start); later tools/docker.sh stop.
 #
-#   start   find a running engine, or start one with a folder of its own. If `dockerd` is missing, Debian's docker.io is
-#           installed. Prints only the address of the engine on stdout. If there is no engine, the reason is printed on
-#           stderr, and the exit code is 3.
+#   start   find a running engine, or start one with a folder of its own. It installs nothing. Prints only the address of
+#           the engine on stdout. If there is no engine, the reason is printed on stderr, and the exit code is 3.
 #   stop    stop the engine that `start` started, and its containers. Images are kept for the next start.
 #   purge   stop, and remove the folder.
 #
@@ -20,17 +19,6 @@ answers() { docker --host "$1" version >/dev/null 2>&1; }
 refuse() {
     printf 'docker: %s\n' "$1" >&2
     exit 3
-}
-
-install_engine() {
-    if ! command -v dockerd >/dev/null; then
-        command -v apt-get >/dev/null || refuse "no engine answers, dockerd is not installed, and there is no apt-get"
-        echo "docker: installing Debian's docker.io" >&2
-        {
-            apt-get update --quiet=2 || true # an old list may do
-            DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet=2 --no-install-recommends docker.io iptables
-        } >&2 || refuse "docker.io could not be installed"
-    fi
 }
 
 # Print the process id of the daemon that `start` started. Check its command line, because another process may have the id now.
@@ -56,8 +44,8 @@ start() {
     fi
     [[ $(uname -s) == Linux ]] || refuse "no engine answers at $default: start Docker"
     ((EUID == 0)) || refuse "no engine answers at $default, and only root can start one"
-    install_engine
     ((${#folder} + 40 <= address_chars_max)) || refuse "$folder is too long a path for sockets: set MESHFOLD_TEST_DOCKER_DIR"
+    command -v dockerd >/dev/null || refuse "no engine answers at $default, and dockerd is not installed: install Docker, or run .ci/install-programs"
     mkdir -p "$folder"
     # These options also work inside a container: do not lower OOM scores, let the engine choose its storage driver, and use
     # cgroups without systemd.
@@ -108,7 +96,7 @@ case ${1:-} in
         rm -rf "$folder"
         ;;
     *)
-        sed -n '2,11s/^# \{0,1\}//p' "$0" >&2
+        sed -n '2,9s/^# \{0,1\}//p' "$0" >&2
         exit 2
         ;;
 esac

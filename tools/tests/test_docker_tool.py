@@ -78,6 +78,18 @@ def test_without_an_engine_it_says_why_and_ends_with_three(tmp_path: Path) -> No
     assert "no engine answers" in answer.stderr
 
 
+def test_a_missing_engine_is_not_installed(tmp_path: Path) -> None:
+    for name in ("bash", "env", "uname"):
+        found = shutil.which(name)
+        assert found is not None
+        (tmp_path / name).symlink_to(found)
+    installer = tmp_path / "apt-get"
+    installer.write_text(f"#!/bin/sh\n: >{tmp_path}/installed\n")
+    installer.chmod(0o755)
+    assert run(Path("/nonexistent"), "start", path=str(tmp_path)).returncode == 3
+    assert not (tmp_path / "installed").exists()
+
+
 def test_a_folder_too_long_for_sockets_is_refused_by_name(tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root starts an engine")
