@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 from integration.machines import RUN_S, survivors, wait_for
+from mesh.tests.support.forked_command import run_forked
 
 
 class Up:
@@ -58,14 +59,7 @@ class Up:
 
     def command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run another command, as in a second terminal."""
-        return subprocess.run(
-            [sys.executable, "-m", "meshfold", *arguments],
-            capture_output=True,
-            text=True,
-            env=self.environment,
-            timeout=RUN_S,
-            check=False,
-        )
+        return run_forked(arguments, env=self.environment)
 
     def errors(self) -> str:
         """Return what it has written to stderr so far."""

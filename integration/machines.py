@@ -17,6 +17,7 @@ from typing import Any
 
 import psutil
 
+from mesh.tests.support.forked_command import run_forked
 from meshfold_mesh.transport.broker import find_server
 
 __all__ = ("RUN_S", "Machine", "Server", "survivors", "wait_for")
@@ -121,7 +122,9 @@ class Machine:
 
     def meshfold(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a `meshfold` command and wait until it ends."""
-        return self.run(self.python, "-m", "meshfold", *arguments)
+        if self.via or self.python != sys.executable or self.environ.keys() & {"LD_PRELOAD", "PYTHONPATH"}:
+            return self.run(self.python, "-m", "meshfold", *arguments)
+        return run_forked(arguments, cwd=self.folder, env=self._environment())
 
     def ask(self, *arguments: str) -> Any:
         """Run a `meshfold` command that must succeed, and return its JSON document."""

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from mesh.tests.support.forked_command import run_forked
+
 pytestmark = pytest.mark.slow
-RUN_S = 100.0
 
 
 @pytest.fixture
@@ -23,16 +23,8 @@ def meshfold(tmp_path: Path) -> Callable[..., subprocess.CompletedProcess[str]]:
     """Run a command in an empty folder, with contexts of its own."""
 
     def run(*arguments: str, stdin: str = "", **environ: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, "-m", "meshfold", *arguments],
-            input=stdin,
-            capture_output=True,
-            text=True,
-            cwd=tmp_path,
-            env={**os.environ, "MESHFOLD_CONTEXTS": str(tmp_path / "contexts"), **environ},
-            timeout=RUN_S,
-            check=False,
-        )
+        environment = {**os.environ, "MESHFOLD_CONTEXTS": str(tmp_path / "contexts"), **environ}
+        return run_forked(arguments, cwd=tmp_path, env=environment, stdin=stdin)
 
     return run
 

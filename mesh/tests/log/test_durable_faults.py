@@ -20,6 +20,7 @@ import pytest
 
 from benchmarks.cluster import clustered
 from benchmarks.takeover import takeover
+from mesh.tests.support.forked_command import run_forked
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.open_broker import wide_open
 from mesh.tests.support.plain_server import PlainServer
@@ -575,9 +576,7 @@ def test_work_is_taken_over_while_the_leader_of_the_stream_dies(
 @pytest.mark.real_server("the failures of the server's own store")
 async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
     async def run(*words: str) -> Any:
-        command = sys.executable, "-m", "meshfold", *words, "--json"
-        process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-        return json.loads((await process.communicate())[0])
+        return json.loads((await asyncio.to_thread(run_forked, [*words, "--json"])).stdout)
 
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:

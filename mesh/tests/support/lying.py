@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 
+from mesh.tests.support.forked_command import run_forked
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.raw_calls import raw_call
 from meshfold.core import Route
@@ -41,14 +41,8 @@ class Done:
 async def command(mesh: LocalMesh, *words: str) -> Done:
     """Run a `meshfold` command of the operator's, in a process of its own."""
     assert mesh.context is not None
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "meshfold", *words, "--context", str(mesh.context.path)),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    out, error = await process.communicate()
-    return Done(process.returncode or 0, out.decode(), error.decode())
+    done = await asyncio.to_thread(run_forked, [*words, "--context", str(mesh.context.path)])
+    return Done(done.returncode, done.stdout, done.stderr)
 
 
 class Liar:

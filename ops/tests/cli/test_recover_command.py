@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from mesh.tests.support.forked_command import run_forked
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import StoreDamaged
 from meshfold_consensus.disk import OsDisk
@@ -19,8 +19,7 @@ pytestmark = pytest.mark.slow
 
 def meshfold(*words: str) -> subprocess.CompletedProcess[str]:
     """Run a command."""
-    command = (sys.executable, "-m", "meshfold", *words)
-    return subprocess.run(command, check=False, capture_output=True, text=True, timeout=100)
+    return run_forked(words)
 
 
 @pytest.mark.covers("HF3")
