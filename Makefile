@@ -1,7 +1,7 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
 .PHONY: help uv bootstrap up test test-slow coverage mutate soak rehearse test-deploy test-connectors test-clients test-library test-install advisories lint check imports clippy mypy pyright \
-	test-rust collect fix hooks docs lock wheel ci
+	test-rust fix hooks docs lock wheel ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
 .SILENT:
@@ -10,6 +10,8 @@ MAKEFLAGS += --no-print-directory
 HOME ?= /root
 export PATH := $(PATH):$(HOME)/.cargo/bin:$(HOME)/.local/bin
 export UV_SYSTEM_CERTS := 1
+# Without cached bytecode, every process would compile the modules that it imports.
+unexport PYTHONDONTWRITEBYTECODE
 export UV := $(shell PATH="$(PATH)"; uv --version >/dev/null 2>&1 && echo uv || echo $(CURDIR)/target/uv/bin/uv)
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest
@@ -19,9 +21,10 @@ ARGS ?=
 help:
 	echo 'make bootstrap        create .venv, and build what has changed ("uv sync")'
 	echo 'make up ARGS="..."    run a complete encrypted mesh on this machine (ARGS are those of "meshfold up")'
-	echo 'make test             run the Rust and Python tests'
-	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
-	echo 'make coverage         run the Python tests of "make test" and the slow simulated ones, and list what they do not cover'
+	echo 'make test             check that Meshfold works on this machine: the quick tests of each package, and a whole mesh'
+	echo 'make test-slow        run the other Python tests of CI: faults, commands, a NATS cluster, a container, a browser'
+	echo 'make test-rust        run the tests of all Rust crates'
+	echo 'make coverage         run the Python tests of CI, and list what they do not cover'
 	echo 'make mutate           plant 60 random faults in the classes behind the guarantees, and count those that tests catch'
 	echo 'make soak             run more seeds, larger sizes and long runs: chaos, the life test and fuzzing (takes hours)'
 	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, hosts, power, restore, kubernetes, fleet and platforms'
@@ -46,37 +49,43 @@ $(CURDIR)/target/uv/bin/uv:
 	python3 -m venv target/uv
 	target/uv/bin/pip install --quiet --disable-pip-version-check uv >&2
 
+# The Cargo profile of the engine. `editable` compiles fastest, and `optimized` saves time in the long test suites.
+ENGINE_PROFILE ?= editable
+test-slow coverage mutate soak rehearse test-deploy test-connectors test-clients test-library: ENGINE_PROFILE := $(subst editable,optimized,$(ENGINE_PROFILE))
+
 # uv hides the output of a build, so Cargo gets a copy of stderr for its progress.
-SYNC := ENGINE_OUTPUT_FD=9 $(UV) sync --inexact --no-progress 9>&2
+# uv builds again when a variable changes, so the default profile is not named: `uv run` then uses the same build.
+SYNC = $(addprefix ENGINE_PROFILE=,$(filter-out editable,$(ENGINE_PROFILE))) ENGINE_OUTPUT_FD=9 $(UV) sync --inexact --no-progress 9>&2
 
 bootstrap: $(UV)
 	$(SYNC)
 
 up: $(UV)
 	$(SYNC) --no-dev --group image --extra server
+	$(if $(filter editable,$(ENGINE_PROFILE)),echo 'The engine is not optimized. "make up ENGINE_PROFILE=release" builds a much faster one.' >&2)
 	exec $(BIN)/meshfold up $(if $(filter --empty,$(ARGS)),,--tour) $(ARGS)
 
 # The tests share the compiled dependencies of the engine. Our own crates get the settings of a debug build.
 DEBUG_SETTINGS := opt-level=0 debug-assertions=true overflow-checks=true
 TESTED_CRATES := meshfold-core meshfold-stores meshfold-consensus
+CRATES ?= --workspace
 test-rust:
-	cargo test --locked --workspace --profile editable \
-		$(foreach crate,$(TESTED_CRATES),$(addprefix --config profile.editable.package.$(crate).,$(DEBUG_SETTINGS))) -- --quiet
+	cargo test --locked $(CRATES) --profile $(ENGINE_PROFILE) \
+		$(foreach crate,$(TESTED_CRATES),$(addprefix --config profile.$(ENGINE_PROFILE).package.$(crate).,$(DEBUG_SETTINGS))) -- --quiet
 
-# Compile the tests to bytecode once. Otherwise each worker of pytest does it, at the same time.
-collect: bootstrap
-	$(PYTEST) --collect-only >/dev/null || true # the test run reports the errors
-
+# The tests of the other crates would compile the engine again. Here, Python tests them through the binding.
 # These tests seldom wait, and each worker imports all of them, so one worker for each core is enough.
-test:
-	$(MAKE) -j2 collect test-rust
-	$(PYTEST) $(PARALLEL) --maxprocesses $$(getconf _NPROCESSORS_ONLN) -m "not slow and not soak and not deploy and not rehearsal and not peers" $(ARGS)
+test: $(UV)
+	$(SYNC) --no-dev --group test
+	$(MAKE) test-rust CRATES=--package=meshfold-consensus
+	$(PYTEST) $(PARALLEL) --maxprocesses $$(getconf _NPROCESSORS_ONLN) -m quick $(ARGS)
 
+IN_CI := not soak and not deploy and not rehearsal and not peers
 test-slow: bootstrap
-	$(PYTEST) $(PARALLEL) -m "slow and not soak and not peers" $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "not quick and $(IN_CI)" $(ARGS)
 
 coverage: bootstrap
-	$(PYTEST) $(PARALLEL) --cov --cov-context=test -m "(not slow or in_simulation) and not soak and not deploy and not rehearsal and not peers" $(ARGS)
+	$(PYTEST) $(PARALLEL) --cov --cov-context=test -m "$(IN_CI)" $(ARGS)
 
 mutate: bootstrap
 	$(BIN)/python -m tools.mutate $(ARGS)
@@ -141,7 +150,7 @@ imports: bootstrap
 # With the engine's profile, Clippy shares the build of aws-lc's C code and of the macros.
 # maturin configures pyo3-ffi differently. Without a separate copy, the next build would compile the binding again.
 clippy:
-	cargo clippy --profile editable --config profile.editable.package.pyo3-ffi.opt-level=0 --locked --workspace --all-targets -- -D warnings
+	cargo clippy --profile $(ENGINE_PROFILE) --config profile.$(ENGINE_PROFILE).package.pyo3-ffi.opt-level=0 --locked --workspace --all-targets -- -D warnings
 
 mypy: bootstrap
 	$(BIN)/mypy

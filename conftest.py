@@ -1,11 +1,16 @@
-"""Every test of the repository is watched for secrets in what it prints (security/tests/leak_watch.py)."""
+"""Decides which command runs a test, and records its CPU time.
+
+Every test of the repository is also watched for secrets in what it prints (security/tests/leak_watch.py).
+"""
 
 from __future__ import annotations
 
 import gc
 import os
+import re
 import signal
 from collections.abc import Generator
+from pathlib import Path
 
 import hypothesis
 import pytest
@@ -14,8 +19,11 @@ from security.tests.leak_watch import pytest_runtest_makereport
 
 __all__ = (
     "pytest_collection",
+    "pytest_ignore_collect",
     "pytest_itemcollected",
     "pytest_runtest_makereport",
+    "pytest_runtest_setup",
+    "pytest_runtest_teardown",
     "pytest_xdist_auto_num_workers",
 )
 
@@ -41,6 +49,28 @@ hypothesis.settings.load_profile("patient")
 
 
 _COLLECTED_TESTS = pytest.StashKey[set[str]]()
+_CPU_S_AT_SETUP = pytest.StashKey[float]()
+#: A test with one of these markers is not part of `make test`.
+_OTHER_COMMANDS = ("slow", "soak", "deploy", "rehearsal", "peers")
+_MARKS_WHOLE_FILE = re.compile(
+    rf"^pytestmark = \[?\s*pytest\.mark\.({'|'.join(_OTHER_COMMANDS)})\b", re.MULTILINE
+)
+
+
+def _tests_a_package(path: Path, root: Path) -> bool:
+    """Return whether a file is among the tests of a package of the product."""
+    package, *folders = path.relative_to(root).parts
+    return folders[:1] == ["tests"] and (root / package / "python").is_dir()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep `make test` from importing files without quick tests, because it lacks their libraries."""
+    if config.option.markexpr != "quick" or not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_text(encoding="utf-8")
+    if _tests_a_package(collection_path, config.rootpath):
+        return True if _MARKS_WHOLE_FILE.search(source) else None
+    return None if "@pytest.mark.quick" in source else True
 
 
 def _is_later_variant(item: pytest.Item) -> bool:
@@ -60,6 +90,29 @@ def pytest_itemcollected(item: pytest.Item) -> None:
                 item.add_marker(marker)
     if "simulated_mesh" in getattr(item, "fixturenames", ()):
         item.add_marker("in_simulation")
+    markers = {marker.name for marker in item.iter_markers()}
+    if markers.isdisjoint(_OTHER_COMMANDS) and _tests_a_package(item.path, item.config.rootpath):
+        item.add_marker("quick")
+
+
+def _cpu_s() -> float:
+    """Return the CPU time of this process, and of its children that have ended."""
+    return sum(os.times()[:4])
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Note the CPU time before the fixtures of a test are set up."""
+    item.stash[_CPU_S_AT_SETUP] = _cpu_s()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
+    """Add the CPU time of a test to its JUnit report, for tools/ci_summary.py."""
+    try:
+        return (yield)
+    finally:
+        item.user_properties.append(("cpu_s", round(_cpu_s() - item.stash[_CPU_S_AT_SETUP], 2)))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -2,8 +2,8 @@
 
 Three environment variables control it:
 
-- `ENGINE_PROFILE` is the Cargo profile. The default is `release`, or `editable` for an editable
-  install.
+- `ENGINE_PROFILE` is the Cargo profile: `release`, `optimized` or `editable` (see Cargo.toml). The default
+  is `release`, or `editable` for an editable install.
 - `ENGINE_WHEEL` is the path of a wheel from `maturin build`, whose engine is used instead. It serves
   cross-compilation, and builds in a manylinux container.
 - `ENGINE_OUTPUT_FD` is an inherited file descriptor for the output of the build, which installers hide.

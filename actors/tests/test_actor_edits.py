@@ -181,6 +181,7 @@ def test_waiting_events_follow_a_rename_and_are_reported_when_they_are_removed(
     assert reported(net, "dropped").error.startswith("1 events")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("times", "stored"), [(40, False), (10, True), pytest.param(1000, False, marks=pytest.mark.slow)]
 )

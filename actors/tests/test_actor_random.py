@@ -26,6 +26,8 @@ from meshfold.core.stores import Keyspace
 from meshfold_actors.actor import Run
 from meshfold_native import edges
 
+pytestmark = pytest.mark.slow
+
 #: The seeds of all slow tests together. ACTOR_SEEDS=10000 makes them a long run.
 SEEDS = int(os.environ.get("ACTOR_SEEDS", "400"))
 MIXED: list[Run] = ["inline", "thread", "loop"]

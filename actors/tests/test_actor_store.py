@@ -31,6 +31,8 @@ from meshfold.core.errors import StoreUnavailable
 from meshfold.core.stores import Keyspace
 from meshfold_core.formats import Format
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Keyspace]:

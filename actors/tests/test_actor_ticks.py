@@ -123,6 +123,7 @@ def test_done_checks_its_arguments_and_keeps_no_references(net: Network) -> None
     assert (sys.getrefcount(box), outputs) == (before, [box] * 20)
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R14")
 def test_results_of_a_process_are_settled_together_and_wait_for_no_later_tick(
     net: Network, monkeypatch: pytest.MonkeyPatch

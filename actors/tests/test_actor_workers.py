@@ -79,6 +79,7 @@ def net(graph: Graph) -> Iterator[Network]:
 HERE = pytest.mark.parametrize("run", ["inline", "thread", "loop"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", ["inline", "thread", "loop", "process"])
 @pytest.mark.covers("R1", "R14")
 def test_results_and_lineage_are_the_same_wherever_an_actor_runs(
@@ -147,6 +148,7 @@ class AsyncBurst(Actor):
         tick.done(out=-1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "run"), [(Burst, "thread"), (AsyncBurst, "loop"), (Burst, "process")])
 @pytest.mark.covers("R7")
 def test_send_waits_for_credit_and_does_not_freeze_after_55_values(
@@ -391,6 +393,7 @@ def test_a_process_that_fails_dies_or_hangs_loses_nothing(graph: Graph, net: Net
     assert errors == {"ValueError", "ChildProcessError", "TimeoutError"}
 
 
+@pytest.mark.slow
 def test_a_worker_process_imports_nothing_from_the_working_directory(
     graph: Graph, net: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -532,6 +535,7 @@ def test_sources_timers_and_leftovers(graph: Graph, net: Network, clock: ManualC
         senders[0].send("late")
 
 
+@pytest.mark.slow
 @HERE
 @pytest.mark.covers("R18")
 def test_stopping_and_starting_under_load_loses_and_repeats_nothing(
@@ -606,6 +610,7 @@ def test_closing_the_graph_ends_the_workers_and_frees_everything(run: Run) -> No
     assert held() is None
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R18")
 def test_sigterm_drains() -> None:
     program = """if True:

@@ -191,6 +191,7 @@ def test_interleaved_streams_do_not_block_each_other(
     assert reader.next() == CHUNK * 100 if room == 64 else reader.next().because == "overflow"
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R41")
 def test_coroutines_functions_and_templates_share_streams(net: Network) -> None:
     class Upper(Actor):

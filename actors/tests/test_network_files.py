@@ -97,6 +97,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(KEYS, st.dictionaries(KEYS, VALUES, max_size=3), st.sampled_from(["toml", "json"]))
 @pytest.mark.covers("R31")

@@ -40,6 +40,7 @@ def test_bad_input_is_refused_or_made_harmless() -> None:
     assert problems.open() == []
 
 
+@pytest.mark.slow
 def test_problems_of_many_threads_are_bounded_and_the_rest_is_counted() -> None:
     problems = Problems("edge")
     subjects = [str(number) for number in range(PROBLEMS_MAX + 5)]

@@ -305,6 +305,7 @@ def test_each_client_gets_its_own_answer_once() -> None:
         assert "already answered" in hook.failure()
 
 
+@pytest.mark.slow
 def test_many_clients_at_once_get_their_own_answers() -> None:
     with hooked() as hook, ThreadPoolExecutor(16) as clients:
 
@@ -358,6 +359,7 @@ def test_a_request_gets_503_without_credit_and_when_the_network_stops() -> None:
         assert response(client) == (201, b"back")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
 def test_the_waiting_requests_of_one_address_leave_room_for_another() -> None:
     with hooked(timeout=600) as hook:
@@ -564,6 +566,7 @@ def test_files_are_written_and_read_also_after_a_wrong_type_and_a_restart(text: 
             read.restart()
 
 
+@pytest.mark.slow
 @TEXTS
 @pytest.mark.covers("R42")
 def test_bodies_go_there_and_back_also_after_a_wrong_type_and_a_restart(text: str) -> None:

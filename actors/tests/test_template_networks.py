@@ -77,6 +77,7 @@ def test_types_that_can_never_fit_are_refused_before_the_first_event() -> None:
         Rig("absolute", {}, types={"in": float, "out": int})
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R42")
 def test_native_templates_call_no_python() -> None:
     calls: list[str] = []

@@ -23,6 +23,8 @@ from meshfold.core import EncodeError, Graph, SchemaMismatch, WiringError, field
 from meshfold_actors.streams.frames import Frame
 from meshfold_core.model.crossing import FRAMES
 
+pytestmark = pytest.mark.slow
+
 KINDS = "bdex"
 ROWS = [
     pytest.param(name, parameters, script, id=f"{name}-{kind}")

@@ -22,6 +22,8 @@ from meshfold.mesh import LocalMesh
 from meshfold_connectors.conformance.harness import NUMBERS
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 HIDDEN = f".tested-{NUMBERS.tag.hex()}"
 

@@ -17,6 +17,8 @@ from meshfold.core.errors import ConfigError
 from meshfold_connectors.can_signals import SignalDatabase
 from meshfold_connectors.conformance.harness import NUMBERS, until
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Vehicle:

@@ -121,6 +121,7 @@ def test_a_local_time_that_occurs_twice_is_the_one_near_its_arrival() -> None:
         assert device.send("2024-10-27T02:30:00", time_ns=instant + 10**9)[0].time == instant
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 10, 30, 45, 60, 120])
 @pytest.mark.parametrize("delay", [0, 20, 60, 90, 5000])
 @pytest.mark.parametrize("size", [1, 4, 1000])
@@ -210,6 +211,7 @@ def test_invalid_fields_are_rejected_before_connecting(fields: Any, error: str) 
         MessageDecoder(fields)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=12), st.sampled_from("<>"), st.sampled_from("bBhHiIq"), st.integers(-14, 14))
 def test_binary_payloads_are_read_as_in_python(payload: bytes, order: str, code: str, start: int) -> None:
     readings = Device("int", value=f"unpack('{order}{code}', message_bytes[{start}:])").send(payload)

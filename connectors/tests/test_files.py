@@ -138,6 +138,7 @@ def rotate(path: Path, way: str) -> None:
     path.write_bytes(b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("pattern", ["data.csv", "data.csv*"])
 async def test_each_row_is_read_once_across_restarts_and_rotations(
@@ -290,6 +291,7 @@ ROW = {"name": "größe", "value": 1234.5}
 GERMAN: dict[str, Any] = {"delimiter": ";", "decimal_comma": ["value"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "options", "expected"),
     [
@@ -332,6 +334,7 @@ def table(numbers: range) -> str:
     return "number,note\n" + "".join(f"{number},{'x' * 150}\n" for number in numbers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["truncate", "remove", "allocate"])
 @pytest.mark.parametrize(("rows", "encoding"), [(2, "utf-8"), (10, "utf-16"), (100, "utf-8")])
 async def test_a_slow_upload_of_the_same_file_gives_only_its_new_rows(

@@ -20,6 +20,8 @@ from meshfold_connectors.gateway.runner import Gateway
 from meshfold_connectors.gateway.state_changes import rebuilt_actors
 from meshfold_mesh.consumers.pipelines.rewinder import Rewinder
 
+pytestmark = pytest.mark.slow
+
 FILE = """format = "meshfold-network/1"
 name = "line"
 connections = [
@@ -174,7 +176,6 @@ async def test_the_rebuilt_actors_are_known_in_advance(line: Line, text: str, re
     assert rebuilt_actors(before, after) == rebuilt
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["broker", "offline", "local"])
 async def test_each_row_is_right_for_one_version(line: Line, place: str) -> None:
     def placed(text: str) -> str:
@@ -196,7 +197,6 @@ async def test_each_row_is_right_for_one_version(line: Line, place: str) -> None
     assert await line.rows(59) == expected
 
 
-@pytest.mark.slow
 async def test_shorter_windows_leave_no_gap(line: Line) -> None:
     await line.start(FILE)
     await line.read_until(17)
@@ -204,7 +204,6 @@ async def test_shorter_windows_leave_no_gap(line: Line) -> None:
     assert await line.rows(21) == [row(0), *(row(first, 2) for first in range(10, 22, 2))]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "then"),
     [("_begin", FILE), ("_check_rewind", FILE), ("_end", DOUBLED)],
@@ -234,7 +233,6 @@ async def test_a_kill_during_a_rebuild_mixes_no_versions(
     assert await line.rows(19) == [row(0), row(10, scale=2 if then == DOUBLED else 1)]
 
 
-@pytest.mark.slow
 async def test_an_alarm_keeps_its_state_and_a_new_one_reports_its_own(line: Line) -> None:
     alarm = '{ use = "hysteresis", config = { low = 1, high = 5 } }'
     await line.start(FILE)
@@ -246,7 +244,6 @@ async def test_an_alarm_keeps_its_state_and_a_new_one_reports_its_own(line: Line
     assert [(event.value, event.taints) for event in line.results("extras")] == [(True, [])]
 
 
-@pytest.mark.slow
 async def test_a_changed_filter_continues_where_the_rebuild_has_left_it(line: Line) -> None:
     text = FILE.replace('"compute", config.expression = "value * 1.0"', '"deadband", config.by = 3')
     await line.start(text)
@@ -255,7 +252,6 @@ async def test_a_changed_filter_continues_where_the_rebuild_has_left_it(line: Li
     assert await line.rows(19) == [{"count": 4, "sum": 0 + 3 + 6 + 9}, {"count": 2, "sum": 12 + 16}]
 
 
-@pytest.mark.slow
 async def test_side_effects_are_not_repeated_so_the_open_window_is_tainted(line: Line) -> None:
     await line.start(with_actor(FILE, "raw", '{ use = "notify" }', "float"))
     await line.read_until(14)
@@ -265,7 +261,6 @@ async def test_side_effects_are_not_repeated_so_the_open_window_is_tainted(line:
     assert line.calls == list(range(21)) and not any(event.taints for event in line.results("extras"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_needed", [True, False])
 async def test_a_row_is_tainted_only_if_its_own_input_has_expired(line: Line, is_needed: bool) -> None:
     def expiring(text: str) -> str:
@@ -284,7 +279,6 @@ async def test_a_row_is_tainted_only_if_its_own_input_has_expired(line: Line, is
     assert not any(event.taints for event in line.results("extras"))
 
 
-@pytest.mark.slow
 async def test_a_version_that_cannot_start_leaves_the_state_as_it_was(line: Line) -> None:
     line.mesh.allow_failures("is not applied|cannot start")
     await line.start(FILE.replace('line/raw",', 'line/raw", retention = "5s",'))
@@ -296,7 +290,6 @@ async def test_a_version_that_cannot_start_leaves_the_state_as_it_was(line: Line
     assert await line.rows(19) == [row(0), row(10)]
 
 
-@pytest.mark.slow
 async def test_a_window_that_returns_with_its_input_is_complete(line: Line) -> None:
     other = """routes.other = { address = "gateway/line/other", schema = "float" }
     sources.other = { use = "meter", into = "other", behind_max = false }

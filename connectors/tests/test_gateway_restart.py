@@ -21,6 +21,8 @@ from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_connectors.gateway.saved_version import FOLDER
 
+pytestmark = pytest.mark.slow
+
 FILE = """format = "meshfold-network/1"
 name = "line"
 connections = [
@@ -156,7 +158,6 @@ def plant(simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.Mon
     return Plant(simulated_mesh, tmp_path)
 
 
-@pytest.mark.slow
 async def test_an_edited_formula_and_threshold_are_applied_and_the_alarm_keeps_its_state(
     simulated_mesh: SimulatedMesh, plant: Plant
 ) -> None:
@@ -182,7 +183,6 @@ async def test_an_edited_formula_and_threshold_are_applied_and_the_alarm_keeps_i
     assert (await plant.next_sum(), plant.problems()) == (1.5, "")
 
 
-@pytest.mark.slow
 async def test_after_each_kind_of_refusal_the_last_accepted_version_starts(
     simulated_mesh: SimulatedMesh, plant: Plant
 ) -> None:
@@ -235,7 +235,6 @@ async def test_the_saved_version_gets_no_permission_that_has_ended_and_is_not_us
         await simulated_mesh.restart("gateway")
 
 
-@pytest.mark.slow
 async def test_a_version_that_cannot_be_saved_is_a_problem_until_it_is(
     simulated_mesh: SimulatedMesh, plant: Plant
 ) -> None:

@@ -30,6 +30,8 @@ from meshfold_mesh.rules.gateways import files_by_role, is_for, variables_of
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_ops import cli
 
+pytestmark = pytest.mark.slow
+
 RULES = """
 [roles.site]
 gateway = "gateway.toml"
@@ -101,7 +103,6 @@ def fleet(mesh: SimulatedMesh, tmp_path: Path) -> Fleet:
 
 
 @pytest.mark.mesh(rules="")
-@pytest.mark.slow
 async def test_one_file_reaches_every_site_and_rolls_back(mesh: SimulatedMesh, fleet: Fleet) -> None:
     await fleet.start("site-1", "site-2")
     assert "no role assigns a gateway file to site-1" in " ".join((await mesh.status()).warnings)
@@ -150,7 +151,6 @@ async def test_apply_says_that_a_gateway_which_has_just_gone_offline_does_not_re
 
 
 @pytest.mark.mesh(rules="")
-@pytest.mark.slow
 async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
     mesh: SimulatedMesh, fleet: Fleet
 ) -> None:
@@ -254,7 +254,6 @@ async def test_a_file_that_the_policy_does_not_list_is_rejected(mesh: SimulatedM
 
 
 @pytest.mark.mesh(rules="", voters=("v1", "v2", "v3"))
-@pytest.mark.slow
 async def test_a_site_follows_the_rules_again_after_a_stolen_voter_is_removed(
     mesh: SimulatedMesh, fleet: Fleet
 ) -> None:

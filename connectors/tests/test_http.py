@@ -332,6 +332,7 @@ async def test_the_url_can_have_the_device_and_the_key(server: HttpServer) -> No
     assert len(server.requests) == 2
 
 
+@pytest.mark.slow
 async def test_a_trace_continues_from_a_response_to_the_request_of_a_sink(
     bench: Harness, server: HttpServer
 ) -> None:

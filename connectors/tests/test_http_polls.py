@@ -82,6 +82,7 @@ class Runner:
             await source.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paging", ["query", "body", "link"])
 @pytest.mark.parametrize(
     ("step", "cursor"),

@@ -28,6 +28,8 @@ from meshfold.connectors import Source
 from meshfold.connectors.conformance import SourceConformance
 from meshfold_connectors.input_device import InputDevice
 
+pytestmark = pytest.mark.slow
+
 #: `struct input_event`
 EVENT = struct.Struct("llHHi")
 

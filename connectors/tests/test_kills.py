@@ -19,6 +19,8 @@ from connectors.tests.support.http_server import HttpServer
 from connectors.tests.support.real_peers import Database, Mosquitto
 from meshfold_connectors.conformance.harness import Harness, until
 
+pytestmark = pytest.mark.slow
+
 FILE = Path(__file__).parent / "support/mqtt_to_postgres.toml"
 FILES_TO_HTTP = """
 [routes.rows]

@@ -16,6 +16,8 @@ from meshfold.connectors import OpcUa, Reading
 from meshfold.core.errors import ConfigError, Rejected
 from meshfold_connectors.opcua_ids import NodeName
 
+pytestmark = pytest.mark.slow
+
 GUID = "09087e75-8e5e-499b-954f-f2a9603db28a"
 
 
@@ -79,7 +81,6 @@ async def newest(source: OpcUa, *keys: str) -> dict[str | None, Reading]:
     return {item.key: item for item in items}
 
 
-@pytest.mark.slow
 async def test_a_namespace_uri_is_resolved_at_each_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold_connectors.opcua.RESUBSCRIBE_S", 0.0)
     async with serving() as (server, url):

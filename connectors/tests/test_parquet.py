@@ -19,6 +19,8 @@ from meshfold.core import route
 from meshfold.core.errors import Rejected
 from meshfold_connectors.conformance.harness import NUMBERS
 
+pytestmark = pytest.mark.slow
+
 
 def values_in(folder: Path) -> list[float]:
     files = [str(path) for path in folder.glob("*.parquet")]

@@ -19,6 +19,8 @@ from meshfold_connectors.route_entry import RouteEntry
 from meshfold_core.history.layout import Layout
 from meshfold_mesh.route_lookup.routes import require_declaration
 
+pytestmark = pytest.mark.slow
+
 RECORDER = """format = "meshfold-network/1"
 name = "recorder"
 routes.rows = { address = "{site}/line/rows" }
@@ -126,7 +128,6 @@ def test_a_route_of_linked_sites_can_only_be_read(tmp_path: Path) -> None:
     assert "a route of another site can only be read" in str(error)
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules="")
 async def test_a_new_field_is_one_edit_in_one_file(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
     mesh = simulated_mesh
@@ -151,7 +152,6 @@ async def test_a_new_field_is_one_edit_in_one_file(simulated_mesh: SimulatedMesh
     assert not (await mesh.status()).problems
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules="")
 @pytest.mark.parametrize("recorder", [RECORDER, WITH_SCHEMA], ids=["rules", "own"])
 async def test_no_device_changes_the_columns_of_its_fleet(
@@ -174,7 +174,6 @@ async def test_no_device_changes_the_columns_of_its_fleet(
     assert "the producer site-1" not in said
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules="")
 async def test_a_dead_letter_with_further_fields_can_be_redriven(
     simulated_mesh: SimulatedMesh, tmp_path: Path, table: Table
@@ -193,7 +192,6 @@ async def test_a_dead_letter_with_further_fields_can_be_redriven(
     await mesh.until(lambda: table.rows == [{"mean": 2.5}, {"mean": 1.5}])
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules="")
 async def test_the_sink_of_a_fleet_needs_one_schema_in_the_rules(
     simulated_mesh: SimulatedMesh, tmp_path: Path, table: Table
@@ -215,7 +213,6 @@ async def test_the_sink_of_a_fleet_needs_one_schema_in_the_rules(
     assert "has no schema" not in await status(mesh)
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules="")
 async def test_an_unfit_event_does_not_delay_the_schema_of_the_rules(
     simulated_mesh: SimulatedMesh, tmp_path: Path, table: Table
@@ -232,7 +229,6 @@ async def test_an_unfit_event_does_not_delay_the_schema_of_the_rules(
     await mesh.until(lambda: table.rows == [{"state": "warm"}])
 
 
-@pytest.mark.slow
 async def test_a_lookup_of_a_fleet_follows_no_later_or_retired_device(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     for device, field in (("c", "first"), ("d", "second"), ("a", "later"), ("b", "later")):
@@ -247,7 +243,6 @@ async def test_a_lookup_of_a_fleet_follows_no_later_or_retired_device(simulated_
     assert await declared_by() == "d"
 
 
-@pytest.mark.slow
 async def test_the_sink_of_one_route_follows_each_version(
     simulated_mesh: SimulatedMesh, tmp_path: Path, table: Table
 ) -> None:

@@ -22,6 +22,8 @@ from connectors.tests.support.direct import opened, read_until
 from meshfold.connectors import CanBus, SerialLines, Source
 from meshfold.connectors.conformance import SourceConformance
 
+pytestmark = pytest.mark.slow
+
 DBC = """VERSION ""
 BU_: press
 BO_ 256 Press: 4 press

@@ -178,6 +178,7 @@ COSTLY: dict[str, Callable[[], bytes]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", COSTLY)
 def test_a_message_that_expands_is_refused_as_a_whole_with_little_memory(kind: str) -> None:
     host = Host()
@@ -200,6 +201,7 @@ def test_the_metrics_of_a_message_share_one_budget() -> None:
     assert [text[:3] for text in results.values()] == ["bad", "ref"]
 
 
+@pytest.mark.slow
 def test_a_large_birth_is_within_the_budget() -> None:
     names = [f"line-7/press/hydraulics/pressure-{number}" for number in range(20_000)]
     metrics = ({"name": name, "datatype": DOUBLE, "double_value": 1, "timestamp": AT_MS} for name in names)

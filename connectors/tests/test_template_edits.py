@@ -30,6 +30,8 @@ from meshfold_connectors.gateway.state_changes import rebuilt_actors
 from meshfold_core.operators.operator import installed_actors
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 
+pytestmark = pytest.mark.slow
+
 #: No timer with so many seconds ends during the test.
 LONG = [86_400_000, 96_400_000]
 VALUES: list[Any] = [
@@ -206,7 +208,6 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
     await until(lambda: not nodes[-1].graph.problems.open())
 
 
-@pytest.mark.slow
 async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or_rebuilt(
     bench: Harness, tmp_path: Path, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,8 @@ from meshfold_consensus.token import Token
 from meshfold_core.errors import Fenced, NoQuorum, NotLeader, QueueFull, WiringError
 from meshfold_core.ports.control_log import ControlLog, LogStatus, Versioned
 
+pytestmark = pytest.mark.slow
+
 NAMES = "wxyz"
 TOTAL_MAX = 3
 EACH_MAX = 2

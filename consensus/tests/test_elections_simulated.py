@@ -21,6 +21,8 @@ from meshfold_consensus.lease_table import Busy, LeaseHolder, LeaseTable, Vacant
 from meshfold_consensus.timing import LAN, LeaseTiming
 from meshfold_consensus.token import Token
 
+pytestmark = pytest.mark.slow
+
 MS = 1_000_000
 SEEDS = range(60)
 SPAN_NS = 20_000 * MS

@@ -177,6 +177,7 @@ async def test_a_log_file_that_is_gone_or_a_folder_is_named(tmp_path: Path) -> N
         RaftLog.alone(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HF3")
 async def test_a_flipped_bit_anywhere_is_found_or_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log either opens with all acknowledged entries, or reports where it is damaged."""

@@ -16,6 +16,8 @@ import pytest
 from meshfold.consensus import RaftLog
 from meshfold_consensus.disk import OsDisk
 
+pytestmark = pytest.mark.slow
+
 #: Kills of one run; set MESHFOLD_KILLS for a longer one.
 KILLS = int(os.environ.get("MESHFOLD_KILLS", "5"))
 
@@ -78,7 +80,6 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.covers("HF2")
 async def test_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_path: Path) -> None:
     seed = random.randrange(2**32)

@@ -80,6 +80,7 @@ async def test_a_watch_yields_old_and_new_without_a_gap(tmp_path: Path) -> None:
     await log.close()
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HF2")
 async def test_a_tail_torn_at_any_byte_is_cut_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
     log = await opened(tmp_path)

@@ -13,8 +13,9 @@ from meshfold_core.asgi import serve_asgi
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.connection_guard import ConnectionGuard
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 async def test_a_connection_stays_open_for_longer_than_a_client_keeps_it_in_its_pool() -> None:
     """Otherwise the server can close it while the client sends a request, which then fails."""
     pooled_s = httpx.Limits().keepalive_expiry

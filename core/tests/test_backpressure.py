@@ -165,6 +165,7 @@ def test_a_connection_that_isolates_loses_at_itself_and_holds_nobody_up() -> Non
     assert (edge.counters.delivered, edge.counters.dropped) == (2, {"overflow_newest": 5})
 
 
+@pytest.mark.slow
 def test_threads_that_wait_for_each_other_are_told() -> None:
     graph = Graph()
     boxes = [graph.mailbox(name, capacity=4, schema=FLOAT) for name in ("left", "right")]
@@ -196,6 +197,7 @@ def test_threads_that_wait_for_each_other_are_told() -> None:
         thread.join(WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_circle_of_queued_observers_is_told_and_one_whose_thread_ended_counts_for_nobody() -> None:
     graph = Graph()
     routes = (IN, MID, OUT)
@@ -263,6 +265,7 @@ def test_every_queue_takes_the_same_names(rule: Overflow) -> None:
         Graph().capacitor(IN, OUT, immediate=True, overflow=rule)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chatty", [False, True])
 def test_tasks_that_wait_for_each_other_are_told(chatty: bool) -> None:
     async def main() -> list[Deadlock]:
@@ -298,6 +301,7 @@ def test_tasks_that_wait_for_each_other_are_told(chatty: bool) -> None:
     assert IN.text in str(error) and OUT.text in str(error)
 
 
+@pytest.mark.slow
 def test_async_observers_that_wait_for_each_other_are_told() -> None:
     async def main() -> None:
         graph = Graph()

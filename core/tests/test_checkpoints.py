@@ -35,6 +35,8 @@ from meshfold_core.model.failure_policy import Retry
 from meshfold_core.operators.savepoints import Savepoints
 from meshfold_core.operators.stage import Port, Stage
 
+pytestmark = pytest.mark.slow
+
 A, B, OUT, PULSE, SIDE = (
     route("check", "test", name, schema=Schema.int()) for name in ("a", "b", "out", "pulse", "side")
 )

@@ -47,6 +47,7 @@ def single(events: list[Event[Any]]) -> list[Any]:
     return [(e.value, e.seq, e.time, e.key, tuple(e.taints), e.producer, e.incarnation) for e in events]
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(rows_strategy)
 def test_columns_say_what_the_events_say_one_by_one(rows: list[Row]) -> None:

@@ -24,6 +24,8 @@ from meshfold.core import DecodeError, Schema, SchemaMismatch
 from meshfold_core.schema.compatibility import check_successor
 from meshfold_core.schema.json_shape import normal_form
 
+pytestmark = pytest.mark.slow
+
 
 def struct(*fields: Any, **options: Any) -> Any:
     return msgspec.defstruct("Order", fields, kw_only=True, **options)

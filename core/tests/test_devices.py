@@ -42,6 +42,7 @@ TOTALS: dict[str, Callable[[Pipeline[float]], Pipeline[Any]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", TOTALS)
 @given(readings=READINGS)
 def test_state_is_kept_for_each_device_and_key(stage: str, readings: list[Any]) -> None:
@@ -140,6 +141,7 @@ def _applying(table: dict[object, float], site: str | None, tag: str | None) -> 
     return next((pair for pair in covering if pair in table), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("join", ["lookup_join", "join_latest"])
 @given(steps=STEPS)
 def test_a_value_of_a_table_applies_to_the_parts_that_it_lacks(join: str, steps: list[Any]) -> None:

@@ -20,6 +20,8 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import DecodeError, EncodeError
 from meshfold_core.schema.exact_types import exact_type
 
+pytestmark = pytest.mark.slow
+
 
 class Mode(enum.Enum):
     ON = "on"
@@ -82,7 +84,6 @@ def outcome(encode: Any, value: Any) -> bytes | str:
         return "refused"
 
 
-@pytest.mark.slow
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.sampled_from(sorted(FIELDS)), st.data(), st.sampled_from([Reading, Extended]))
 def test_a_route_encodes_as_its_schema_does(name: str, data: st.DataObject, kind: type[Reading]) -> None:

@@ -5,9 +5,13 @@ from __future__ import annotations
 import gc
 import weakref
 
+import pytest
+
 from meshfold.core import Schema, route
 from meshfold_core.concurrency.exception_log import KINDS_MAX, TRACEBACK_CHARS_MAX, ExceptionLog
 from meshfold_core.ports.connectors import Setup
+
+pytestmark = pytest.mark.slow
 
 
 def raised(error: BaseException) -> BaseException:

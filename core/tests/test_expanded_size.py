@@ -121,6 +121,7 @@ HOSTILE: Final[dict[str, Callable[[], dict[str, Any]]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HOSTILE)
 def test_a_schema_that_expands_too_far_is_rejected(name: str) -> None:
     with counted_calls(2 * STEPS_MAX), pytest.raises(SchemaMismatch, match="too large"):
@@ -157,6 +158,7 @@ def test_the_names_of_protobuf_types_cannot_imply_any_number_of_packages() -> No
         mf.Schema.from_descriptor(descriptor({"message": "p0", "types": types}, "protobuf"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shape",
     [record(*[{"$ref": "#"}] * 30), tagged_union(500), chain(6, array_or_map), nested(60)],

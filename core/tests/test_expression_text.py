@@ -19,6 +19,8 @@ from meshfold.core import Expr, Graph, Schema, WiringError, expression, field, i
 from meshfold_core.operators.expression_form import DEPTH_MAX
 from meshfold_core.operators.expression_text import FUNCTIONS
 
+pytestmark = pytest.mark.slow
+
 ANY: Any = Any
 VALUES = route("expr", "text", "values", schema=Schema.json(ANY))
 READING = {

@@ -236,6 +236,7 @@ def test_arithmetic_is_that_of_python_at_the_edges(name: str) -> None:
 NUMBER = st.one_of(st.integers(-(2**63), 2**63 - 1), st.integers(-20, 20), st.floats(), st.floats(-10, 10))
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(st.sampled_from(sorted(OPERATIONS)), NUMBER, NUMBER)
 def test_arithmetic_is_that_of_python(name: str, a: float, b: float) -> None:
@@ -267,6 +268,7 @@ def test_a_setting_that_is_no_number_is_refused_with_the_operator_named() -> Non
         pipe.map(value < 2**64)
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(NUMBER.filter(math.isfinite), NUMBER.filter(math.isfinite))
 def test_the_smaller_and_the_greater_of_two_are_one_of_them(a: float, b: float) -> None:

@@ -14,6 +14,8 @@ import pytest
 
 from meshfold.core import Graph, Schema, WiringError, route
 
+pytestmark = pytest.mark.slow
+
 READING = route("kiln-7", "thermal", "temperature", schema=Schema.float())
 OTHER = route("kiln-7", "thermal", "other", schema=Schema.float())
 WAIT_S = 60

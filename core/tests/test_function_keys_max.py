@@ -47,6 +47,7 @@ def test_the_timers_of_an_evicted_key_do_not_fire_and_a_cleared_key_takes_no_roo
     assert operator.describe().stages[-1].gauges["evicted"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_timers", [False, True])
 def test_invented_keys_do_not_grow_the_checkpoint(has_timers: bool) -> None:
     graph = Graph()

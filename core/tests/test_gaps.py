@@ -159,6 +159,7 @@ def test_a_declared_age_makes_a_timer_exact_and_an_unbounded_one_lets_it_wait(st
     assert consumer.results == [("declared", 1)]
 
 
+@pytest.mark.slow
 def test_keys_that_come_and_go_cost_nothing_with_a_declared_age() -> None:
     consumer = Consumer(lambda pipe: totals(pipe, "10s"))
     sizes = []
@@ -237,6 +238,7 @@ def test_a_filter_does_not_lose_the_taint_of_a_result_that_it_drops() -> None:
     assert consumer.results == [("a", 6, "partial"), ("a", 10)]
 
 
+@pytest.mark.slow
 def test_merged_gaps_stay_bounded_and_cover_all_of_their_parts() -> None:
     consumer = Consumer(sums)
     windows = Random(1).sample(range(600), 300)

@@ -22,6 +22,8 @@ from meshfold_native import (
     take_progress,
 )
 
+pytestmark = pytest.mark.slow
+
 S = 10**9
 DAY = 86_400
 START = 20_000 * DAY * S

@@ -15,6 +15,8 @@ import pytest
 from meshfold.core import Graph, Retry, Schema, SchemaMismatch, StoreDamaged, WiringError, route
 from meshfold.core.stores import Keyspace
 
+pytestmark = pytest.mark.slow
+
 TARGET = route("plant", "heat", "target", schema=Schema.int())
 ACKS = route("plant", "heat", "acks", schema=Schema.int())
 DEAD = route("plant", "heat", "dead", schema=Schema.int())

@@ -21,6 +21,8 @@ from meshfold_core.history.gap import Gap
 from meshfold_core.history.history import WRITTEN_MAX
 from meshfold_core.history.writer import HistoryWriter
 
+pytestmark = pytest.mark.slow
+
 SECOND = 10**9
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 

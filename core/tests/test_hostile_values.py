@@ -38,6 +38,8 @@ from meshfold_core.model.address import escape_token
 from meshfold_core.schema import VALUE_BYTES_MAX
 from meshfold_native import check_json
 
+pytestmark = pytest.mark.slow
+
 VARIANTS = range(120)
 #: What a message about foreign bytes may take in a log.
 TEXT_MAX = 400
@@ -244,7 +246,6 @@ def test_binary_families_carry_nan_and_infinities(number: float) -> None:
         json.dumps(schema.plain(back), allow_nan=False)
 
 
-@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(
     st.recursive(

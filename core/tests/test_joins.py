@@ -147,6 +147,7 @@ rows_strategy = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(rows_strategy, st.integers(0, 10))
 @pytest.mark.covers("M58")
@@ -162,6 +163,7 @@ def test_interval_join_finds_each_pair_once_in_any_order(rows: list[Row], within
     assert installed.counters.unexplained == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(rows_strategy, st.integers(0, 10), st.integers(0, 10), st.integers(0, 10))
 @pytest.mark.covers("M58")

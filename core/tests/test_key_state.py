@@ -70,6 +70,7 @@ def test_silence_is_reported_once_with_its_time_and_then_needs_no_state() -> Non
         assert (operator.counters.delivered, operator.counters.pending) == (2, 0)
 
 
+@pytest.mark.slow
 def test_no_key_is_evicted_by_default() -> None:
     keys = [str(number) for number in range(70_000)]
     with Graph() as graph:
@@ -147,6 +148,7 @@ def test_a_timer_that_sets_itself_again_ends_with_the_input_and_cannot_stand_sti
         assert "a timer cannot be set for 70" in graph.failures()[1][0][1]
 
 
+@pytest.mark.slow
 def test_states_expire_in_event_time() -> None:
     totals: list[int] = []
     with Graph() as graph:

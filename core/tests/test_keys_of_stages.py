@@ -83,6 +83,7 @@ def results(build: Build, origin: str, steps: Sequence[Step], keys: Sequence[str
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", ["published", "key_by", "placeholder", "site"])
 @pytest.mark.parametrize("stage", STAGES)
 def test_the_results_of_a_key_do_not_depend_on_other_keys(stage: str, origin: str) -> None:

@@ -581,6 +581,7 @@ def test_a_snapshot_tells_the_truth() -> None:
     assert (edge.name, edge.kind) == ("orders", "mailbox")
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.one_of(

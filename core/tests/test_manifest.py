@@ -255,6 +255,7 @@ def test_a_manifest_that_cannot_be_wired_leaves_no_graph(change: Any, word: str)
     assert word in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HS10")
 def test_a_hundred_thousand_operators_are_refused_by_number() -> None:
     document = json.loads(wired().manifest().encode())
@@ -263,6 +264,7 @@ def test_a_hundred_thousand_operators_are_refused_by_number() -> None:
         Graph.load(document, functions=FUNCTIONS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
 @pytest.mark.covers("HS10")
 def test_damaged_manifests_are_refused_or_loaded_and_never_half(seed: int) -> None:

@@ -129,6 +129,7 @@ def results(source: Any, items: list[Any], build: Any, *, at_once: bool) -> list
     return seen
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     st.sampled_from(sorted(KINDS)),
@@ -155,6 +156,7 @@ def test_an_aggregate_depends_on_the_values_in_its_window_alone(
             assert same(found, exact(what, items[:end])), items[:end]
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     st.sampled_from(sorted(KINDS)),

@@ -121,6 +121,7 @@ ON_EVENT_TIME: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ON_EVENT_TIME)
 @pytest.mark.parametrize("at_once", [False, True])
 def test_event_time_begins_anew_when_the_clock_that_dates_events_is_set_back(
@@ -337,6 +338,7 @@ def test_a_gap_holds_what_follows_it_as_long_as_it_was_told_and_no_other_produce
     assert out[5:] == [8, 103]
 
 
+@pytest.mark.slow
 def test_what_waits_in_great_numbers_is_not_looked_through_for_each_event() -> None:
     # Quadratic work would take minutes.
     count = 60_000

@@ -58,6 +58,7 @@ def test_a_few_numbers_stay_text() -> None:
     assert pixels is None and "[[1.5, 2.0, 3.0]]" in html
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     arrays.arrays(

@@ -177,6 +177,7 @@ def test_a_device_holds_back_only_its_own_keys(hold: str, restarts: bool) -> Non
     assert [value for _, value in reader.results_of("honest")][1:31] == [10] * 30
 
 
+@pytest.mark.slow
 def test_invented_producers_do_not_outvote_delayed_devices() -> None:
     reader = Reader(lambda graph: counted(graph.pipe(FLEET)))
     for second in range(400):

@@ -14,6 +14,8 @@ import pytest
 
 from meshfold.core import EncodeError, Graph, Route, Schema, route
 
+pytestmark = pytest.mark.slow
+
 FLOAT = route("o", "f", "float", schema=Schema.float())
 INT = route("o", "f", "int", schema=Schema.int())
 BOOL = route("o", "f", "bool", schema=Schema.bool())

@@ -111,6 +111,7 @@ def test_trace_walks_the_causes_once_each() -> None:
     assert rows(graph.query(Trace(event.id)), "TraceRow")[-1].known is False
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HS8")
 def test_a_trace_of_ten_thousand_parents_is_bounded() -> None:
     graph = Graph()
@@ -129,6 +130,7 @@ def test_a_trace_of_ten_thousand_parents_is_bounded() -> None:
     assert seen == 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HS8")
 def test_ten_thousand_parents_are_kept_as_64_ranges_and_the_event_says_so() -> None:
     graph = Graph()

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import threading
 
+import pytest
+
 from core.tests.waiting import PATIENCE
 from meshfold.actors import Network, actor
 from meshfold.core import Graph, Schema, route
+
+pytestmark = pytest.mark.slow
 
 FRAMES = route("robot", "camera", "frames", schema=Schema.bytes())
 FRAME = bytes(32 << 20)

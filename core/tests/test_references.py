@@ -18,6 +18,8 @@ import pytest
 from core.tests.references import Entry, IntervalJoin, Latest, Lookup, Rolling, Sessions, Windows
 from meshfold.core import Event, Graph, ManualClock, Operator, Schema, count, max_, mean, min_, route, sum_
 
+pytestmark = pytest.mark.slow
+
 #: Cases of each kind; they are run in parts, so that they can be spread over processes.
 CASES = 500
 PARTS = 5
@@ -263,7 +265,6 @@ def seeds(part: int) -> Iterator[int]:
     "part", [0, *(pytest.param(part, marks=pytest.mark.soak) for part in range(1, PARTS))]
 )
 @pytest.mark.parametrize("case", [windows, sessions, joins, rolling], ids=lambda case: case.__name__)
-@pytest.mark.slow
 def test_results_are_those_of_the_reference(case: Callable[[Random], None], part: int) -> None:
     for seed in seeds(part):
         try:

@@ -14,6 +14,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from meshfold.core import Schema
 
+pytestmark = pytest.mark.slow
+
 
 @dataclasses.dataclass
 class Reading:

@@ -19,6 +19,8 @@ from google.protobuf.message import Message
 
 from meshfold.core import EncodeError, Graph, Schema, SchemaMismatch, event_document, route
 
+pytestmark = pytest.mark.slow
+
 IMU_DTYPE = np.dtype([("t", "<i8"), ("accel", "<f4", (3,)), ("ok", "?")])
 IMU = Schema.numpy(IMU_DTYPE, name="imu")
 SCAN = Schema.numpy("f4", (2, 3))

@@ -239,6 +239,7 @@ class Tree:
             raise KeyError(number)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(PLANS, st.none() | st.integers(1, 20))
 def test_everything_ends_once_and_in_reverse_order_whatever_fails_or_is_cancelled(

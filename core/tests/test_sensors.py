@@ -240,6 +240,7 @@ def test_filters_pass_changes_and_crossings() -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.binary(max_size=30).filter(lambda m: b"\r\n" not in m and not m.endswith(b"\r"))), st.data()
 )
@@ -271,6 +272,7 @@ def test_the_checksum_is_the_one_it_says() -> None:
     assert crc16(b"123456789") == 0x29B1
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.binary(max_size=20), st.binary(max_size=20))), st.data())
 @pytest.mark.covers("M125")
 def test_frames_come_out_of_garbage_however_the_bytes_are_cut(

@@ -173,6 +173,7 @@ def test_over_its_budget_the_oldest_goes_early_and_is_tainted() -> None:
     assert (event.value, event.taints) == ("1", ["ORDER_POSSIBLY_OUT_OF_ORDER"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.integers(0, 50), max_size=8).map(sorted), min_size=1, max_size=4), st.randoms())
 @pytest.mark.covers("M115")
 def test_a_merge_of_ordered_sources_is_their_sorted_union(times: list[list[int]], rnd: random.Random) -> None:
@@ -195,6 +196,7 @@ def test_a_merge_of_ordered_sources_is_their_sorted_union(times: list[list[int]]
     assert got == [*sorted(at for source in times for at in source), 1000, 1001]
 
 
+@pytest.mark.slow
 @pytest.mark.covers("M115")
 def test_fan_in_by_priority_partition_and_unsafely() -> None:
     clock = ManualClock(100 * S)
@@ -287,6 +289,7 @@ def test_replication_is_done_when_its_policy_holds() -> None:
         graph.shapes.replicate(late, replicas, acks, sink, policy=4, timeout=5.0)
 
 
+@pytest.mark.slow
 def test_of_too_many_proposals_the_oldest_ends_early_and_says_so() -> None:
     graph = Graph(clock=ManualClock(0))
     members = routes("vote", 2)

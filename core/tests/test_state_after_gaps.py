@@ -39,6 +39,7 @@ def results(build: Build, seed: int, lost_at: int | None) -> set[tuple[object, .
     return set(consumer.results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rolls_up", [False, True], ids=["results", "roll-up"])
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_result_is_that_of_the_complete_input_or_tainted(stage: str, rolls_up: bool) -> None:

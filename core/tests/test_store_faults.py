@@ -73,6 +73,7 @@ def run(library: Path, tmp_path: Path) -> Callable[[str], Any]:
     return child
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HF4")
 def test_after_a_failed_sync_a_log_acknowledges_nothing_until_it_is_opened_anew_and_what_failed_is_lost(
     run: Callable[[str], Any],

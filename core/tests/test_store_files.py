@@ -16,6 +16,8 @@ from meshfold.core import Graph, Schema, StoreDamaged, route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.core.stores import EventLog, Keyspace
 
+pytestmark = pytest.mark.slow
+
 LEVEL = route("tank-2", "water", "level", schema=Schema.int())
 
 

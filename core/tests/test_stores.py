@@ -23,6 +23,8 @@ from meshfold.core import Event, Graph, Schema, SchemaMismatch, StoreDamaged, Wi
 from meshfold.core.errors import Fenced, StoreUnavailable, TooLarge, VersionConflict
 from meshfold.core.stores import EventLog, Keyspace, Memory, SnapshotStore
 
+pytestmark = pytest.mark.slow
+
 LEVEL = route("tank-2", "water", "level", schema=Schema.int())
 COMMITTED = route("tank-2", "water", "level-committed", schema=Schema.int())
 TEXT = route("tank-2", "water", "level", schema=Schema.str())

@@ -87,6 +87,7 @@ def test_too_many_irregular_parents_become_one_tainted_range() -> None:
         assert [parents[-3:] for parents in result.parent_ranges] == [(1, len(keys) - 199, 1)]
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     rows=st.lists(

@@ -377,6 +377,7 @@ def sessions(items: list[tuple[int, int]], gap: int) -> list[tuple[int, ...]]:
     return [tuple(item for _, item in session) for session in found]
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.integers(0, 100), max_size=30), st.integers(1, 10))
 def test_sessions_are_the_runs_of_near_times_in_whatever_order_they_come(times: list[int], gap: int) -> None:

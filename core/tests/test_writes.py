@@ -188,6 +188,7 @@ def test_only_the_binding_writes_what_it_owns() -> None:
     graph.publish(binding.reported, 1)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from(["request", "report", "old", "alone", "ack"]), st.integers(0, 3)),

@@ -65,13 +65,13 @@ def build_next_engine(workspace: Path, release: Path) -> None:
         (workspace / path).write_text(source)
 
     # The dependencies are copied, because a build in the same folder would replace the checkout's engine.
-    compiled = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "editable"
-    output = workspace / "target" / "editable"
+    compiled = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "optimized"
+    output = workspace / "target" / "optimized"
     if compiled.exists():
         shutil.copytree(compiled, output, ignore=shutil.ignore_patterns("incremental", "*meshfold*"))
-    command = ["cargo", "build", "--locked", "--package=meshfold-native", "--profile=editable"]
+    command = ["cargo", "build", "--locked", "--package=meshfold-native", "--profile=optimized"]
     # The rehearsal has little traffic, so the time to compile matters more than the speed.
-    command += [f"--config=profile.editable.package.meshfold-{crate}.opt-level=0" for crate in _CRATES]
+    command += [f"--config=profile.optimized.package.meshfold-{crate}.opt-level=0" for crate in _CRATES]
     environ = {
         "CARGO_TARGET_DIR": str(output.parent),
         "PYO3_PYTHON": sys.executable,

@@ -17,6 +17,8 @@ from meshfold.core.stores import Keyspace
 from meshfold.library import Points, Poses, Signal
 from meshfold_library.geometry.frames import PoseQuery
 
+pytestmark = pytest.mark.slow
+
 HALF = 0.5**0.5
 QUARTER_TURN = [0, 0, HALF, HALF]
 SHIFT = [[1, 0, 0, 1], [0, 1, 0, 2], [0, 0, 1, 3], [0, 0, 0, 1]]

@@ -21,6 +21,8 @@ from meshfold.core.stores import Keyspace
 from meshfold.library import Signal
 from meshfold_library import stateful
 
+pytestmark = pytest.mark.slow
+
 RATE = 1000.0
 NOISE = numpy.random.default_rng(1).standard_normal((1500, 2))
 CUTS = pytest.mark.parametrize("cuts", [[], [1, 2, 2, 3, 64, 700, 701, 1499], range(37, 1500, 37)], ids=len)

@@ -12,6 +12,8 @@ import meshfold as mf
 from meshfold import actors, core, mesh
 from meshfold.core import errors
 
+pytestmark = pytest.mark.slow
+
 LOADED = "import sys; print(*(name for name in sys.modules if name.startswith(('meshfold.', 'nats'))))"
 
 

@@ -110,6 +110,7 @@ def test_a_handshake_in_flight_survives_the_rotation_of_the_wrapping_key() -> No
     assert offer.finish(reply, b"2" * 8).id == responder.id
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from([0, 1, 2, WINDOW - 1, WINDOW, WINDOW + 1, 2**62])))
 def test_a_request_is_accepted_once_in_any_order_within_the_window(order: list[int]) -> None:
     initiator, responder = pair()

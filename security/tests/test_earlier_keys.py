@@ -105,6 +105,7 @@ class Past:
         return numbers
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HG21")
 def test_a_node_opens_the_epochs_since_its_right_or_its_date_to_replay_and_nothing_else() -> None:
     past = Past()

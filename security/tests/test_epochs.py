@@ -333,6 +333,7 @@ def test_the_members_key_rotates_with_an_overlap(mesh: Mesh) -> None:
     assert mesh.hub.opener.open_members(new, "h").body == b"beat"
 
 
+@pytest.mark.slow
 def test_one_wrap_carries_everything_a_grantee_needs() -> None:
     """Revoking a reader of `>` with 100 routes and 50 nodes needs at most 50 key packets."""
     mesh = Mesh()

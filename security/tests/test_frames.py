@@ -252,6 +252,7 @@ patterns = st.tuples(tokens, st.integers(0, 6)).map(
 )
 
 
+@pytest.mark.slow
 @given(patterns, patterns, tokens, st.integers(1, 1023), st.integers(1, 1023))
 def test_what_is_covered_never_allows_more(
     parent: str, child: str, address: list[str], above: int, below: int

@@ -25,6 +25,8 @@ from meshfold_security.grant_store import GrantStore, Policy
 from meshfold_security.identity import SKEW_MS
 from security.tests.parties import CLUSTER, NOW_MS, OTHER, SECRET, Mesh
 
+pytestmark = pytest.mark.slow
+
 LIMITS: dict[str, Any] = {"HOLDERS_MAX": 2, "GRANTS_EACH_MAX": 3, "DECISIONS_MAX": 6, "REFUSED_MAX": 2}
 SIGNATURES_MAX = 5
 ACTIONS = [Action.META_READ, Action.PAYLOAD_OPEN]

@@ -107,6 +107,7 @@ def lies(mesh: Mesh, digest: bytes) -> Iterator[bytes]:
     yield chunk(mesh, 0, 0, digest, full, last=True)
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HW35")
 def test_a_chunk_that_does_not_fit_is_refused_and_the_whole_goes_on(mesh: Mesh) -> None:
     honest = bytes(4) + os.urandom(CHUNK_BYTES * 2)
@@ -141,6 +142,7 @@ def test_a_whole_that_is_shorter_than_its_metadata_is_refused_and_gone(mesh: Mes
     Row(mesh).refuses([chunk(mesh, 0, 1, hashlib.sha256(long).digest(), long, last=True, seq=500)], "chunk")
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HW35")
 def test_ten_thousand_wholes_under_way_stay_bounded(mesh: Mesh) -> None:
     chunks = Reassembler()

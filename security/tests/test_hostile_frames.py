@@ -241,6 +241,7 @@ def bombs() -> list[bytes]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HW31", "HW32", "HW33")
 def test_a_compressed_section_is_bounded_whole_and_alone(row: Row, mesh: Mesh) -> None:
     for data in bombs():

@@ -15,6 +15,8 @@ from meshfold_security.epochs import OVERLAP_MS
 from security.tests.make_vectors import resigned
 from security.tests.parties import CLUSTER, LIFE_MS, OTHER, SECRET, Mesh
 
+pytestmark = pytest.mark.slow
+
 
 def outcome(opener: Opener, frame: bytes) -> Opened | str:
     """The content, or the reason of the refusal."""

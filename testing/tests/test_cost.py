@@ -19,7 +19,10 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the I/O counters of Linux")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="reads the I/O counters of Linux"),
+]
 
 KEYS = 100
 DAY_S = 86_400
@@ -97,7 +100,6 @@ async def plant(mesh: SimulatedMesh) -> Plant:
     return plant
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("plant")
 async def test_an_idle_mesh_sends_little_and_writes_almost_nothing(mesh: SimulatedMesh) -> None:
     gateway = await mesh.start("gateway")
@@ -112,7 +114,6 @@ async def test_an_idle_mesh_sends_little_and_writes_almost_nothing(mesh: Simulat
     assert daily.disk_bytes < 30e6
 
 
-@pytest.mark.slow
 async def test_an_idle_writer_sends_little_while_others_write(mesh: SimulatedMesh) -> None:
     idle, busy = await mesh.start("idle", "busy")
     await idle.publish(mf.route("idle/door/open", bool, retention="7d"), True)
@@ -125,7 +126,6 @@ async def test_an_idle_writer_sends_little_while_others_write(mesh: SimulatedMes
     assert (mesh.network_bytes("idle") - before) * DAY_S / 600 < 14e6
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hertz", "count", "limit"), [(1, 60, Cost(5900, 30_000)), (100, 1000, Cost(1100, 10_000))]
 )

@@ -15,6 +15,8 @@ from meshfold.connectors import Setup
 from meshfold.testing import GatewayApp, SimulatedMesh
 from meshfold_core.errors import EffectDenied, WiringError
 
+pytestmark = pytest.mark.slow
+
 TEXT = """
 format = "meshfold-network/1"
 name = "line"

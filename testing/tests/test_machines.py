@@ -64,6 +64,7 @@ def test_all_clocks_show_the_simulated_time() -> None:
     )
 
 
+@pytest.mark.slow
 def test_busy_machines_do_not_share_one_cpu() -> None:
     async def spin() -> None:
         for _ in range(1000):

@@ -7,9 +7,13 @@ import os
 import sqlite3
 from pathlib import Path
 
+import pytest
+
 import meshfold as mf
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_core.files import replace_file, sync_path
+
+pytestmark = pytest.mark.slow
 
 
 def write_files(folder: Path) -> None:

@@ -6,6 +6,9 @@ from __future__ import annotations
 
 import copy
 import json
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +16,7 @@ import pytest
 
 from tools import check_up, ci_summary
 
+ROOT = Path(__file__).resolve().parents[2]
 GOOD: dict[str, Any] = {
     "routes": [
         {"route": f"edge/host/{n}", "reader": "hub", "delivered": 9, "unexplained": 0} for n in range(12)
@@ -111,10 +115,42 @@ def test_a_test_that_ran_in_several_stages_counts_once(tmp_path: Path) -> None:
     assert ci_summary.count(tmp_path) == (1, 0, [])
 
 
-def test_summary_names_the_files_that_took_longest(tmp_path: Path) -> None:
-    (tmp_path / "a.xml").write_text(
-        '<testsuite><testcase classname="few" name="a" time="3.0"/><testcase classname="many" name="a"'
-        ' time="2.5"/>'
-        '<testcase classname="many" name="b" time="2.5"/></testsuite>'
+def write_report(path: Path, *tests: tuple[str, str, float]) -> None:
+    """Write a JUnit file with the module, the name and the CPU time of each test."""
+    cases = "".join(
+        f'<testcase classname="{module}" name="{name}" time="60"><properties>'
+        f'<property name="cpu_s" value="{seconds}"/></properties></testcase>'
+        for module, name, seconds in tests
     )
+    path.write_text(f"<testsuite>{cases}</testsuite>")
+
+
+def test_summary_names_the_files_that_used_most_cpu_time(tmp_path: Path) -> None:
+    write_report(tmp_path / "a.xml", ("few", "a", 3.0), ("many", "a", 2.5), ("many", "b", 2.5))
     assert ci_summary.slowest_files(tmp_path) == [("many", 5), ("few", 3)]
+
+
+def test_summary_lists_the_tests_of_make_test_that_have_become_slow(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_report(
+        tmp_path / "test.xml", ("a", "fast", 0.1), ("a", "grown", 4), (ci_summary.WHOLE_MESH, "b", 9)
+    )
+    write_report(tmp_path / "test-slow.xml", ("a", "marked", 30))
+    assert ci_summary.main([str(tmp_path)]) == 0
+    listed = [line for line in capsys.readouterr().out.splitlines() if "::" in line]
+    assert listed == ["  4.0 s  a::grown: make it cheaper, or mark it `slow`"]
+
+
+def test_a_report_has_the_cpu_time_of_a_test_and_its_processes_but_not_their_waiting(tmp_path: Path) -> None:
+    busy = "import time\nwhile time.process_time() < 0.3: pass"
+    (tmp_path / "test_two.py").write_text(
+        "import select, subprocess, sys\n"
+        f"def test_busy(): subprocess.run([sys.executable, '-c', {busy!r}], check=True)\n"
+        "def test_waiting(): select.select([], [], [], 0.5)\n"
+    )
+    shutil.copy(ROOT / "conftest.py", tmp_path)
+    command = [sys.executable, "-m", "pytest", "-o", f"pythonpath={ROOT}", "--junit-xml=test.xml"]
+    subprocess.run(command, cwd=tmp_path, capture_output=True, check=True)
+    seconds = {name: seconds for _, name, seconds in ci_summary.cpu_seconds(tmp_path / "test.xml")}
+    assert seconds["test_busy"] > 0.25 > seconds["test_waiting"]

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.api.access import Access
+
+pytestmark = pytest.mark.slow
 
 
 async def test_the_producer_ids_of_revoked_tokens_are_dropped(simulated_mesh: SimulatedMesh) -> None:

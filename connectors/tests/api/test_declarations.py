@@ -17,7 +17,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.route_lookup.declarations import look_up
 
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 EVENTS = [{"value": "secret"}]
 
 

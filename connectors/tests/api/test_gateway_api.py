@@ -21,6 +21,8 @@ from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.conformance.peers import ServerProcess
 from meshfold_mesh.log.subscriptions.latest_batches import LatestBatch
 
+pytestmark = pytest.mark.slow
+
 FILE = """
 format = "meshfold-network/1"
 name = "line"
@@ -32,7 +34,6 @@ api = { listen = "%s", public = ["alarms"], token_grace = "14d" }
 RAW = mf.route("gateway/line/raw", int, retention="7d")
 
 
-@pytest.mark.slow
 async def test_it_waits_for_its_port_and_serves_its_routes_after_an_offline_restart(
     bench: Harness, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -28,7 +28,7 @@ from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_WORK
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.route_lookup.routes import stored_state
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 TRACE = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}
 
 
@@ -407,7 +407,6 @@ async def test_idle_strangers_displace_neither_a_stream_nor_a_request(api: ApiMe
             writer.close()
 
 
-@pytest.mark.slow
 async def test_tls_pages_origins_and_public_routes(
     api: ApiMesh, certificates: Certificates, tmp_path: Path
 ) -> None:

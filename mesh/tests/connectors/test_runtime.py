@@ -21,7 +21,7 @@ from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.telemetry.metrics import render
 
-pytestmark = pytest.mark.slow_variants
+pytestmark = pytest.mark.slow
 
 NUMBERS = route("gateway/line/numbers", float, retention="1d")
 COUNTS = route("gateway/line/counts", int, retention="1d")

@@ -337,6 +337,7 @@ class LeaderModel(Model):
         assert changelog.wants_snapshot == (self.needs_snapshot or len(changes) >= CHANGES)
 
 
+@pytest.mark.slow
 def test_each_leader_continues_from_the_last_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "CHANGES_MAX", CHANGES)
     monkeypatch.setattr(module, "LARGE_STATE_BYTES", LARGE_STATE_BYTES)

@@ -24,6 +24,8 @@ from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_security import NodeKeys
 from meshfold_testing.machine.scheduler import current
 
+pytestmark = pytest.mark.slow
+
 TASK = TaskName("sums", "0")
 KEY = f"checkpoint of {TASK.text}"
 CHANGES_BYTES = 150

@@ -34,7 +34,7 @@ from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord, Changel
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.telemetry.metrics import render
 
-pytestmark = pytest.mark.slow_variants
+pytestmark = pytest.mark.slow
 
 TOTALS = mf.route("plant/line/totals", int, retention="7d")
 #: The event stays in a window whose function fails, and only the result is a dead letter.
@@ -114,7 +114,6 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
     assert [event.value for event in await job.source.history(TOTALS)] == [1, 3, 6, 10, 15]
 
 
-@pytest.mark.slow
 @each_of(REDRIVEN)
 async def test_rule_1_with_a_full_dead_letter_store_the_other_events_stay_pending(
     job: Job, monkeypatch: pytest.MonkeyPatch
@@ -143,7 +142,6 @@ async def test_rule_1_with_a_full_dead_letter_store_the_other_events_stay_pendin
     assert (await job.listed(), await problems(job)) == (IDLE, [])
 
 
-@pytest.mark.slow
 @each_of(KINDS)
 async def test_rule_1_events_that_expire_before_they_are_read_are_counted_as_missed(job: Job) -> None:
     mesh = job.mesh
@@ -163,7 +161,6 @@ async def test_rule_1_events_that_expire_before_they_are_read_are_counted_as_mis
     assert "expired or were lost before job" in str((await mesh.status()).warnings)
 
 
-@pytest.mark.slow
 @each_of(KINDS)
 async def test_rules_2_3_kills_and_the_default_retries_lose_no_event_and_repeat_no_result(job: Job) -> None:
     chance = random.Random(1)
@@ -229,7 +226,6 @@ async def test_rule_5_checkpoints_have_only_the_changes_and_are_rare_while_nothi
     assert len(sizes) >= 10 and sorted(sizes)[-tasks - 1] < whole_bytes / 4
 
 
-@pytest.mark.slow
 @each_of(ON_DISK)
 async def test_rule_6_own_events_are_processed_once_without_a_broker_across_restarts_and_kills(
     job: Job,
@@ -253,7 +249,6 @@ async def test_rule_6_own_events_are_processed_once_without_a_broker_across_rest
     await mesh.check_accounting()
 
 
-@pytest.mark.slow
 @each_of([kind for kind in AT_BROKER if kind not in ("map+partitions", "queue+failover")])
 async def test_rule_7_adding_and_removing_failover_keeps_offset_state_and_dead_letters(job: Job) -> None:
     """A node without the checkpoint gets the new version first.
@@ -300,7 +295,6 @@ def temporary_folders(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold_testing.programs.find_mesh", find_temporary)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("temporary_folders")
 @each_of(AT_BROKER)
 async def test_rule_8_a_new_node_continues_after_a_stop_and_after_a_kill(job: Job) -> None:

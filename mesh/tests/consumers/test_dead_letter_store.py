@@ -13,6 +13,8 @@ from meshfold.core import Event, Graph
 from meshfold_mesh.consumers.checkpoints.records import ChangelogState
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 
+pytestmark = pytest.mark.slow
+
 SCHEMA = NUMBERS.schema.description
 
 

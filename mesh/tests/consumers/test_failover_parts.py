@@ -131,6 +131,7 @@ def test_placement_is_even_and_mostly_stays(nodes: int) -> None:
     assert sum(before[task] != after[task] for task in tasks) <= 2 * max(loads.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
     def build(graph: Graph) -> None:

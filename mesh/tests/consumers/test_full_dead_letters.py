@@ -12,10 +12,11 @@ from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doub
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters
 
+pytestmark = pytest.mark.slow
+
 COUNT = 600
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [
@@ -68,7 +69,6 @@ async def test_a_full_store_stops_the_consumer_until_its_dead_letters_are_redriv
     mesh.kill("worker")
 
 
-@pytest.mark.slow
 async def test_a_full_store_does_not_block_a_rewind(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

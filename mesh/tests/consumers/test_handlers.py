@@ -24,7 +24,7 @@ from meshfold_mesh.consumers.checkpoints.records import ChangelogState
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
 
-pytestmark = pytest.mark.slow_variants
+pytestmark = pytest.mark.slow
 
 NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(retention="7d")
 
@@ -45,7 +45,6 @@ async def problems(mesh: SimulatedMesh) -> str:
     return "\n".join(map(str, (await mesh.status()).problems))
 
 
-@pytest.mark.slow
 async def test_a_failed_event_is_tried_again_and_holds_up_only_its_key(mesh: SimulatedMesh) -> None:
     mesh.allow_failures("the database is down")
     edge, office = await mesh.start("edge", "office")
@@ -257,7 +256,6 @@ async def test_what_cannot_be_a_handler_is_refused(
         hub.on(COUNTS, **options)(function)
 
 
-@pytest.mark.slow
 async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_after_a_rollback(
     mesh: SimulatedMesh,
 ) -> None:
@@ -353,7 +351,6 @@ def follow_limits(node: Node) -> list[tuple[str | None, int]]:
     return seen
 
 
-@pytest.mark.slow
 async def test_a_handler_that_asks_for_the_latest_values_gets_them_in_each_run(mesh: SimulatedMesh) -> None:
     edge, office = await mesh.start("edge", "office")
     for key, limit in [("a", 300), ("a", 150), ("b", 100)]:
@@ -489,7 +486,6 @@ def test_the_checkpoint_of_an_offset_has_only_the_producers_that_have_moved() ->
     assert sum(sizes[1:]) / len(sizes) < 300 and state.size_bytes < 3 * sizes[0]
 
 
-@pytest.mark.slow
 async def test_with_failover_what_a_handler_has_published_survives_its_node(mesh: SimulatedMesh) -> None:
     notices = route("plant/sms/notices", bytes, retention="7d")
 

@@ -15,6 +15,8 @@ from meshfold_core.operators.state_changes import StateChanges
 from meshfold_mesh.consumers.failover import changelog, failover_supervisor
 from meshfold_mesh.consumers.failover.changelog import ChangelogReader
 
+pytestmark = pytest.mark.slow
+
 KEYS = 4000
 
 
@@ -53,7 +55,6 @@ async def add_one_at_a_time(plant: Plant, times: int) -> None:
         await plant.mesh.until(lambda: len(plant.results) > before, within=30)  # noqa: B023 - it is called at once
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "total",
     [
@@ -81,7 +82,6 @@ async def test_commits_and_a_takeover_move_only_the_keys_that_have_changed(
     assert plant.results == list(range(1, 16))
 
 
-@pytest.mark.slow
 async def test_increments_never_make_a_state_too_large(simulated_mesh: SimulatedMesh) -> None:
     keys = [f"{number:0200}" for number in range(3000)]
     plant = await filled(simulated_mesh, lambda source: source.scan(sum_()), state_bytes=1 << 20)
@@ -92,7 +92,6 @@ async def test_increments_never_make_a_state_too_large(simulated_mesh: Simulated
     await plant.is_well()
 
 
-@pytest.mark.slow
 async def test_a_state_that_takes_longer_to_restore_than_the_lease_lasts_is_taken_over(
     simulated_mesh: SimulatedMesh, read_bytes: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

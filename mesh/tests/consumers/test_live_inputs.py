@@ -12,11 +12,12 @@ import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 TICKS = mf.route("plant/line/ticks", int)
 TOCKS = mf.route("plant/line/tocks", int)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"failover": True}, {"partitions": 1}], ids=str)
 async def test_a_busy_live_input_does_not_starve_the_durable_one(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]

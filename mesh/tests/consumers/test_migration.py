@@ -23,6 +23,8 @@ from meshfold_mesh.consumers.failover.handover import ClaimedTask
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 
+pytestmark = pytest.mark.slow
+
 
 def summing(**options: Any) -> Declare:
     return lambda node: node.pipe(NUMBERS).scan(mf.sum_()).into(RESULTS, name="sums", **options)
@@ -55,7 +57,6 @@ async def changelog_bytes(plant: Plant) -> int:
     return answer.state.size_bytes
 
 
-@pytest.mark.slow
 async def test_a_rolling_deploy_and_its_rollback_repeat_no_result(plant: Plant) -> None:
     mesh = plant.mesh
     await plant.workers(ON_DISK, lambda node: None)
@@ -98,7 +99,6 @@ async def test_a_rolling_deploy_and_its_rollback_repeat_no_result(plant: Plant) 
     assert "the results of sums are published more than once" in str((await mesh.status()).warnings)
 
 
-@pytest.mark.slow
 async def test_a_node_that_was_cut_off_during_the_move_does_not_run_it_too(plant: Plant) -> None:
     await plant.workers(AT_BROKER)
     await plant.store([100])
@@ -123,7 +123,6 @@ async def test_a_node_that_was_cut_off_during_the_move_does_not_run_it_too(plant
     await plant.has([100, 120, 123, 120, 123])
 
 
-@pytest.mark.slow
 async def test_of_several_disks_the_newest_checkpoint_moves(plant: Plant) -> None:
     await plant.workers(ON_DISK, ON_DISK)
     await plant.store([100])
@@ -141,7 +140,6 @@ async def test_of_several_disks_the_newest_checkpoint_moves(plant: Plant) -> Non
     assert [row[1:] for row in await listed(plant)] == [(True, 0)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_rolled_back", [True, False])
 async def test_a_kill_after_any_step_continues_from_the_newest_checkpoint(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, is_rolled_back: bool
@@ -184,7 +182,6 @@ async def test_a_kill_after_any_step_continues_from_the_newest_checkpoint(
     assert await listed(plant) == [("w1", False, 0)]
 
 
-@pytest.mark.slow
 async def test_own_events_and_results_of_an_outage_count_once_and_stay_in_order(plant: Plant) -> None:
     mesh = plant.mesh
     worker, _ = await plant.workers(ON_DISK, lambda node: None)
@@ -208,7 +205,6 @@ async def test_own_events_and_results_of_an_outage_count_once_and_stay_in_order(
 RULES = '[roles.all]\npublishes = ["plant/>"]\nreads = [">"]\n{}\n[nodes]\nall = ["*"]\n'
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules=RULES.format('runs = ["sums"]'))
 async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_along(
     simulated_mesh: SimulatedMesh,
@@ -234,7 +230,6 @@ async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_
     await plant.has([100, 120, 123])
 
 
-@pytest.mark.slow
 async def test_the_state_of_a_pipeline_is_not_split_or_merged_unless_it_is_reset(plant: Plant) -> None:
     async def is_refused(declare: Declare) -> None:
         consumer: Any = declare(await plant.mesh.restart("w1", nothing))

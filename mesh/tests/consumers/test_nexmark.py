@@ -31,6 +31,8 @@ from meshfold.core import Event, Graph, Route, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 
 @cache
 def case(size: int, seed: int) -> tuple[list[Record], dict[int, Counter[Row]]]:
@@ -81,7 +83,6 @@ def declare_all(partitions: int, node: Node) -> None:
             node.pipeline(query.name, failover=True)(query.install)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("partitions", "size", "kills", "seed"),
     [

@@ -14,6 +14,8 @@ from meshfold.core import value
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.failover.handover import ClaimedTask
 
+pytestmark = pytest.mark.slow
+
 COUNT = 60
 
 
@@ -54,7 +56,6 @@ async def task_names(plant: Plant) -> list[str]:
     return [row["task"] for row in (await plant.mesh.command("consumer show sums --json")).json["consumers"]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -74,7 +75,6 @@ async def test_no_event_is_lost_repeated_or_overtaken_in_a_rolling_deploy(
     await has_each_once_in_order(plant)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("writes", [2, 4], ids=["before the decision", "after the decision"])
 async def test_a_rollback_follows_a_crash_in_the_middle_of_the_change(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, writes: int
@@ -100,7 +100,6 @@ async def test_a_rollback_follows_a_crash_in_the_middle_of_the_change(
     assert await task_names(plant) == ["0", "1", "2"]
 
 
-@pytest.mark.slow
 async def test_another_function_is_refused_at_different_offsets_and_the_advice_works(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
     changed = version(3, lambda number: f"#{number % 5}", reset_state=True)
@@ -116,7 +115,6 @@ async def test_another_function_is_refused_at_different_offsets_and_the_advice_w
     assert sorted(plant.results) == list(range(COUNT + 1))
 
 
-@pytest.mark.slow
 async def test_another_function_is_deployed_while_events_arrive(plant: Plant) -> None:
     """The last old node ends all partitions at one offset."""
 
@@ -136,7 +134,6 @@ async def test_another_function_is_deployed_while_events_arrive(plant: Plant) ->
     assert sorted(plant.results, key=remainder) == sorted(range(COUNT), key=remainder)
 
 
-@pytest.mark.slow
 async def test_a_handler_changes_its_partitions_and_keeps_its_dead_letters(plant: Plant) -> None:
     handled: list[int] = []
     broken = set(range(1, 9))
@@ -170,7 +167,6 @@ async def test_a_handler_changes_its_partitions_and_keeps_its_dead_letters(plant
     assert sorted(handled) == list(range(200))
 
 
-@pytest.mark.slow
 async def test_a_command_that_waits_reaches_the_new_partitions(plant: Plant) -> None:
     await plant.workers(version(1))
     await plant.store(range(5))

@@ -21,6 +21,8 @@ from meshfold_mesh.consumers import dead_letters
 from meshfold_mesh.consumers.failover.changelog import TaskChangelog
 from meshfold_mesh.consumers.partitions import partition_reader, shared_reader
 
+pytestmark = pytest.mark.slow
+
 PRICES = route("plant", "shop", "prices", schema=Schema.int(), retention="7d")
 KINDS = pytest.mark.parametrize("kind", ["pipeline", pytest.param("handler", marks=pytest.mark.slow)])
 
@@ -64,7 +66,6 @@ async def dropped(plant: Plant) -> Counter[str]:
     )
 
 
-@pytest.mark.slow
 async def test_events_that_wait_for_a_partition_survive_a_restart_and_the_loss_of_the_store(
     plant: Plant,
 ) -> None:
@@ -82,7 +83,6 @@ async def test_events_that_wait_for_a_partition_survive_a_restart_and_the_loss_o
     assert await total(plant, "missed") == 0
 
 
-@pytest.mark.slow
 async def test_three_nodes_share_the_keys_of_a_handler_in_order_and_a_kill_loses_none(plant: Plant) -> None:
     handled: list[tuple[str, int]] = []
     failing = {7, 100}
@@ -113,7 +113,6 @@ async def test_three_nodes_share_the_keys_of_a_handler_in_order_and_a_kill_loses
     assert len(handled) < 660
 
 
-@pytest.mark.slow
 async def test_a_partition_that_moves_to_a_new_node_finishes_its_call_and_repeats_nothing(
     plant: Plant,
 ) -> None:
@@ -137,7 +136,6 @@ async def test_a_partition_that_moves_to_a_new_node_finishes_its_call_and_repeat
     assert sorted(begun) == list(range(24))
 
 
-@pytest.mark.slow
 @KINDS
 async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_partition(
     plant: Plant, kind: str
@@ -174,7 +172,6 @@ async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_
     assert plant.results == ([2, 6, 4] if kind == "handler" else [1, 2, 3])
 
 
-@pytest.mark.slow
 @KINDS
 async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
     numbers = NUMBERS.with_options(retention="20s")
@@ -196,7 +193,6 @@ async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
     assert " ".join((await plant.mesh.status()).warnings).count("missed in total") == 1
 
 
-@pytest.mark.slow
 async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_others_nor_fills_the_memory(
     plant: Plant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -240,7 +236,6 @@ async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_oth
     assert sorted(plant.results) == list(range(740))
 
 
-@pytest.mark.slow
 @KINDS
 async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -265,7 +260,6 @@ async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag
     assert await total(plant, "lag") == 0
 
 
-@pytest.mark.slow
 async def test_an_offset_without_own_events_stays_within_the_retention(plant: Plant) -> None:
     numbers = NUMBERS.with_options(retention="4s")
     await plant.workers(consumer("pipeline", r=numbers, partitions=2))
@@ -279,7 +273,6 @@ async def test_an_offset_without_own_events_stays_within_the_retention(plant: Pl
     assert await total(plant, "missed") == 0
 
 
-@pytest.mark.slow
 @KINDS
 async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> None:
     broken = {2}
@@ -298,7 +291,6 @@ async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> N
     await plant.source.share(NUMBERS).reached("processed", timeout=5)
 
 
-@pytest.mark.slow
 @KINDS
 async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: str) -> None:
     async def has(*results: int) -> None:
@@ -325,7 +317,6 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
     await has(12)
 
 
-@pytest.mark.slow
 async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant) -> None:
     rate = route("plant", "shop", "rate", schema=Schema.int(), latest=True)
     fee = route("plant", "shop", "fee", schema=Schema.int())
@@ -351,7 +342,6 @@ async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant)
     assert (sorted(plant.results), sorted(silences)) == (list(range(130, 136)), list(range(6)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", ["side input", "partitioned", "partitioned and mapped"])
 async def test_each_partition_joins_by_key_and_has_the_value_without_a_key(plant: Plant, table: str) -> None:
     mapped = route("plant", "shop", "mapped", schema=Schema.int(), layer="internal")
@@ -371,7 +361,6 @@ async def test_each_partition_joins_by_key_and_has_the_value_without_a_key(plant
     assert Counter(plant.results) == {100: 7, 200: 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("device", "partitioned"), [(None, 2), ("press", 2), ("press", 1)])
 async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(
     plant: Plant, device: str | None, partitioned: int
@@ -389,7 +378,6 @@ async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(
     assert "leave the route out of by=" in (await plant.mesh.command("consumer show sums --json")).out
 
 
-@pytest.mark.slow
 async def test_a_join_that_is_partitioned_by_device_applies_a_value_to_all_its_keys(plant: Plant) -> None:
     def build(graph: Graph) -> None:
         graph.pipe(NUMBERS).join_latest(PRICES, combine=max).into(RESULTS)
@@ -403,7 +391,6 @@ async def test_a_join_that_is_partitioned_by_device_applies_a_value_to_all_its_k
     await plant.mesh.until(lambda: sorted(plant.results) == list(range(8)))
 
 
-@pytest.mark.slow
 async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Plant) -> None:
     def version(*, with_prices: bool) -> Declare:
         def build(graph: Graph) -> None:
@@ -427,7 +414,6 @@ async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Pl
     assert Counter(bills)[8] == 1 and set(bills) == {7, 8}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_the_windows_of_a_partition_close_by_the_events_of_another(
     plant: Plant, is_killed: bool
@@ -451,7 +437,6 @@ async def test_the_windows_of_a_partition_close_by_the_events_of_another(
     assert sorted(plant.results) == list(range(1, 9))
 
 
-@pytest.mark.slow
 async def test_keys_that_differ_between_nodes_are_a_problem(plant: Plant) -> None:
     def declare(node: mf.Node) -> object:
         return consumer("pipeline", by=lambda number: f"{node.name} {number}", partitions=2)(node)

@@ -16,6 +16,8 @@ from meshfold.core import Graph, Schema, route, sum_, value
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators.pipeline import Pipeline
 
+pytestmark = pytest.mark.slow
+
 PRICES = route("plant", "shop", "prices", schema=Schema.int(), retention="7d")
 ALARMS = route("plant", "line", "alarms", schema=Schema.int(), retention="7d")
 
@@ -52,7 +54,6 @@ async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> Non
     await plant.has([1, 3, 6])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stages", "result"),
     [
@@ -84,7 +85,6 @@ async def test_a_changed_stage_is_refused_unless_it_resets_its_state(
     await plant.is_well()
 
 
-@pytest.mark.slow
 async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback(plant: Plant) -> None:
     def with_alarms(graph: Graph) -> None:
         doubling()(graph)
@@ -99,7 +99,6 @@ async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback
     assert alarms == [1, 301]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [0, 2])
 async def test_a_new_input_starts_at_its_first_event(plant: Plant, partitions: int) -> None:
     def declare(build: Callable[[Graph], object]) -> Callable[[Any], object]:
@@ -129,7 +128,6 @@ def by_key(by: Any, **options: Any) -> Callable[[Any], object]:
     return lambda node: node.pipeline("sums", by=by, partitions=3, **options)(build)
 
 
-@pytest.mark.slow
 async def test_other_keys_are_refused_unless_all_partitions_reset_their_state(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(by_key(value))
@@ -151,7 +149,6 @@ def at_least(lowest: int, **options: Any) -> Callable[[Any], object]:
     return by_key(lambda number: max(number, lowest), **options)
 
 
-@pytest.mark.slow
 async def test_another_version_of_by_rebuilds_the_state(plant: Plant) -> None:
     await plant.workers(at_least(0))
     await plant.store(range(30))
@@ -161,7 +158,6 @@ async def test_another_version_of_by_rebuilds_the_state(plant: Plant) -> None:
     await plant.has([1] * 30 + [2] * 8)
 
 
-@pytest.mark.slow
 async def test_an_edit_of_by_keeps_the_state_unless_its_version_or_a_recent_key_changes(plant: Plant) -> None:
     """The state cannot be rebuilt, because the pipeline has skipped an event."""
     plant.mesh.allow_failures("cannot continue")
@@ -188,7 +184,6 @@ def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
     return lambda node: node.pipeline("sums", by=int, partitions=partitions, **options)(build)
 
 
-@pytest.mark.slow
 async def test_the_number_of_partitions_changes_only_with_reset_state(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(counting(2))
@@ -209,7 +204,6 @@ async def test_the_number_of_partitions_changes_only_with_reset_state(plant: Pla
     await plant.is_well()
 
 
-@pytest.mark.slow
 async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant) -> None:
     def version(build: Callable[[Graph], object]) -> Callable[[Any], object]:
         return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=3)(build)
@@ -230,7 +224,6 @@ async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant)
     await plant.is_well()
 
 
-@pytest.mark.slow
 async def test_an_event_of_a_newer_schema_waits_for_its_program_or_for_the_rollback(plant: Plant) -> None:
     mesh = plant.mesh
     texts = route("plant", "line", "numbers", schema=Schema.str(version=2), retention="7d")

@@ -21,6 +21,8 @@ from meshfold_mesh.protocol.consumers import CONSUMER_SHOW, ShowTasks
 from meshfold_mesh.protocol.queues import QUEUE_LEASE, LeaseQuery
 from meshfold_mesh.telemetry.metrics import render
 
+pytestmark = pytest.mark.slow
+
 JOBS = route("hub", "in", "jobs", schema=Schema.int(), retention="7d")
 DONE = route("line", "out", "done", schema=Schema.int(), retention="7d")
 DEAD_LETTERS = route("line", "out", "dead_letter", schema=Schema.int(), retention="7d")
@@ -143,7 +145,6 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
             await host.purge(WAIT_S)
 
 
-@pytest.mark.slow
 async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> None:
     scans = route("hub", "in", "scans", schema=Schema.bytes(), retention="7d")
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:

@@ -11,11 +11,12 @@ import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_core.record_codec import Codec
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = mf.route("edge/line/numbers", int, retention="1d")
 COPIES = mf.route("worker/line/copies", int, retention="1d")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("record", "prefix", "options", "problem", "command"),
     [

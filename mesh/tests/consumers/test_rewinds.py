@@ -16,6 +16,8 @@ from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Declare, Pl
 from meshfold.core import Taint
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 SUMS = mf.route("plant/line/sums", int, retention="7d")
 ALARMS = mf.route("plant/line/alarms", bool, retention="7d")
 COPIES = mf.route("plant/line/copies", int, retention="7d")
@@ -93,7 +95,6 @@ class Feed:
             await asyncio.sleep(0.5 if self._is_live else 0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=() if seed in (2, 3) else pytest.mark.soak) for seed in range(24)]
 )
@@ -146,7 +147,6 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
     assert all(by_id[event.parents[-1]].time == event.time for event in again if event.route == ALARMS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [2, 3], ids=["another width", "other partitions"])
 async def test_a_reset_state_is_rebuilt_without_publishing(plant: Plant, partitions: int) -> None:
     feed = Feed(plant, Random(1), NUMBERS, is_live=False)
@@ -165,7 +165,6 @@ async def test_a_reset_state_is_rebuilt_without_publishing(plant: Plant, partiti
     assert not [taint for event in new for taint in event.taints if taint.startswith("STATE_")]
 
 
-@pytest.mark.slow
 async def test_an_unchanged_operator_keeps_the_state_of_expired_events(plant: Plant) -> None:
     numbers = NUMBERS.with_options(retention_events=2)
     await plant.workers(version(numbers))
@@ -181,7 +180,6 @@ async def test_an_unchanged_operator_keeps_the_state_of_expired_events(plant: Pl
     assert RESULTS not in partial
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [MODES[0], MODES[2]], ids=["local", "partitions"])
 async def test_a_handler_seeks_by_event_time(plant: Plant, options: dict[str, Any]) -> None:
     handled: list[int] = []
@@ -227,7 +225,6 @@ async def test_a_dead_letter_from_before_the_time_stays_one(plant: Plant) -> Non
     await plant.has([2, 10, 6, 14, 15])
 
 
-@pytest.mark.slow
 async def test_a_result_of_a_timer_after_the_replay_is_marked(plant: Plant) -> None:
     await plant.workers(lambda node: node.pipe(NUMBERS).debounce("2s").into(RESULTS, name="sums"))
     await plant.store([1])
@@ -242,7 +239,6 @@ async def test_a_result_of_a_timer_after_the_replay_is_marked(plant: Plant) -> N
     assert marked == [1]
 
 
-@pytest.mark.slow
 async def test_a_table_that_is_added_after_a_seek_has_all_its_rows(plant: Plant) -> None:
     await plant.store([7], COPIES)
     await plant.workers(lambda node: node.pipe(NUMBERS).map(abs).into(RESULTS, name="sums"))
@@ -263,7 +259,6 @@ async def test_a_table_that_is_added_after_a_seek_has_all_its_rows(plant: Plant)
     await plant.has([2, 21])
 
 
-@pytest.mark.slow
 async def test_a_seek_that_repairs_a_rejected_version_marks_its_results(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(version())
@@ -278,7 +273,6 @@ async def test_a_seek_that_repairs_a_rejected_version_marks_its_results(plant: P
     assert marks == [True, False]
 
 
-@pytest.mark.slow
 async def test_an_operator_rewinds_compares_and_asks_why(plant: Plant) -> None:
     mesh = plant.mesh
     limit = 9
@@ -299,7 +293,6 @@ async def test_an_operator_rewinds_compares_and_asks_why(plant: Plant) -> None:
     assert "route export" in (await mesh.command(f"why --route {ALARMS.text}", check=False)).out
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "results"),
     [({}, [7, 7]), ({"latest": True}, [7, 14]), ({"retention": "7d"}, [7, 14])],
@@ -327,7 +320,6 @@ async def test_a_recomputed_table_does_not_taint_new_results(
     await plant.is_well()
 
 
-@pytest.mark.slow
 async def test_a_device_with_a_future_time_does_not_make_the_fleet_partial(plant: Plant) -> None:
     mesh = plant.mesh
     fleet = mf.route("{device}/line/counts", int, retention="7d")

@@ -13,6 +13,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_core.model.position import Position
 from meshfold_mesh.consumers.options import ConsumerOptions
 
+pytestmark = pytest.mark.slow
+
 SINCE = datetime(2029, 12, 4, tzinfo=UTC)
 SINCE_NS = int(SINCE.timestamp()) * 10**9
 
@@ -68,7 +70,6 @@ async def test_earlier_events_only_build_state(
     await plant.has([5, 15, 18, 5, 15])
 
 
-@pytest.mark.slow
 async def test_expired_input_taints_the_results_also_after_a_crash(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     plant = await Plant.start(mesh)

@@ -12,6 +12,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_connectors.mqtt import MqttSource
 from meshfold_mesh.member.config.find_mesh import find_mesh
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
 
 
@@ -25,7 +27,6 @@ def temporary_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold_testing.programs.find_mesh", find_temporary)
 
 
-@pytest.mark.slow
 async def test_a_source_is_refused(simulated_mesh: SimulatedMesh) -> None:
     feed = await simulated_mesh.start("feed")
     with pytest.raises(WiringError, match="source scales .*persistent folder"):

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 import meshfold as mf
 from meshfold_mesh.delivery.keyed_queue import KeyedQueue, WaitingEvent
+
+pytestmark = pytest.mark.slow
 
 ROUTE = mf.route("edge/line/count", int)
 BATCH = 3

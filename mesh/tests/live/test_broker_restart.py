@@ -15,13 +15,12 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.live import FRAMES, FramesQuery
 from meshfold_mesh.transport.client import HardenedClient
 
-pytestmark = pytest.mark.real_server("the server's own failures")
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("the server's own failures")]
 
 LEVEL = route("edge", "line", "level", schema=Schema.int())
 RATE_HZ = 2000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("outage_s", [0.2, pytest.param(20, marks=pytest.mark.slow)])
 async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, outage_s: float
@@ -76,7 +75,6 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
         assert not any(parts_of(node).diagnostics.refusals.rejected["replay"] for node in (hub, panel))
 
 
-@pytest.mark.slow
 async def test_a_reader_that_does_not_come_back_holds_up_the_others_only_for_a_time(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

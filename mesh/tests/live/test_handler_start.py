@@ -11,6 +11,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 USERS: Final = mf.route("shop/users/new", int)
 HOUR_NS: Final = 3600 * 10**9
 

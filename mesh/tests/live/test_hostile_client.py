@@ -22,7 +22,7 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.transport import Login
 
-pytestmark = pytest.mark.real_server("what the server does with hostile messages")
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("what the server does with hostile messages")]
 
 WAIT_S = 60.0
 CANARY = "canary-5f1c9e77d2"

@@ -22,7 +22,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.transport.validation import HEADERS_BYTES_MAX, check_headers
 
-pytestmark = pytest.mark.real_server("what the server does with hostile messages")
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("what the server does with hostile messages")]
 
 WAIT_S = 30.0
 VARIANTS = 100

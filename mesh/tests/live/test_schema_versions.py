@@ -18,6 +18,8 @@ from meshfold.core.errors import SchemaMismatch
 from meshfold.mesh import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 60.0
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 
+import pytest
+
 from mesh.tests.support.waiting import POLL_S, until
 from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
@@ -14,6 +16,8 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
+
+pytestmark = pytest.mark.slow
 
 WAIT_S = 30.0
 OUTPUT = route("line-7", "hydraulics", "overload", schema=Schema.int())

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold_mesh.node.local_mesh import LocalMesh
+
+pytestmark = pytest.mark.slow
 
 FLOW = route("edge", "line", "flow", schema=Schema.int())
 

@@ -13,6 +13,8 @@ from mesh.tests.support.simulated_consumers import NUMBERS, Plant, doubling, fai
 from meshfold.testing import SimulatedMesh
 from meshfold_security import Opener
 
+pytestmark = pytest.mark.slow
+
 EVENTS = 120
 
 
@@ -26,7 +28,6 @@ async def plant(simulated_mesh: SimulatedMesh) -> Plant:
     return plant
 
 
-@pytest.mark.slow
 async def test_a_backlog_of_single_events_needs_few_signatures(
     plant: Plant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -50,7 +51,6 @@ async def test_a_backlog_of_single_events_needs_few_signatures(
     await plant.is_well()
 
 
-@pytest.mark.slow
 async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant: Plant) -> None:
     def slow(number: int) -> int:
         time.sleep(0.03)
@@ -65,7 +65,6 @@ async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant:
     await plant.is_well()
 
 
-@pytest.mark.slow
 async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
     simulated_mesh: SimulatedMesh,
 ) -> None:

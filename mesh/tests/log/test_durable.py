@@ -37,6 +37,7 @@ from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.rules.links import CARRYING
 
 
+@pytest.mark.slow
 @pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_consumer_resumes_while_the_producer_is_away(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
@@ -68,6 +69,7 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
         assert [(row.offered, row.delivered, row.unexplained) for row in flow.flow] == [(5100, 5100, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.real_server("it needs a clock that advances while code runs")
 async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
@@ -80,6 +82,7 @@ async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
         assert values(await read_all(mesh, since=between)) == [4, 5, 6]
 
 
+@pytest.mark.slow
 @pytest.mark.real_server("it inspects the files of the server")
 async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payload(mesh: LocalMesh) -> None:
     blobs = [b"top secret", os.urandom(3_000_000), b"last"]
@@ -93,6 +96,7 @@ async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payloa
     assert not any(b"top secret" in one.read_bytes() for one in mesh.state_dir.rglob("*") if one.is_file())
 
 
+@pytest.mark.slow
 async def test_a_pipeline_continues_with_the_state_of_its_operators(mesh: LocalMesh) -> None:
     sums = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge:
@@ -124,6 +128,7 @@ async def test_latest_has_the_values_of_all_runs_while_the_owner_is_away(mesh: L
             await read_all(mesh)
 
 
+@pytest.mark.slow
 async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as old, mesh.node("operator") as operator:
         await grant(mesh, operator, "spare", Action.OWN)

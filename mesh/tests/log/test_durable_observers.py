@@ -16,6 +16,8 @@ from meshfold.mesh import Bridge, Node
 from meshfold_mesh.log.subscriptions import graph_reader
 from meshfold_mesh.node.local_mesh import LocalMesh
 
+pytestmark = pytest.mark.slow
+
 DERIVED = route("reader", "line", "derived", schema=Schema.int())
 LIVE = route("reader", "line", "live", schema=Schema.int())
 
@@ -57,7 +59,6 @@ def attach(node: Node, how: str, handle: Callable[[int], None]) -> None:
         graph.observe(COUNTS, handle_async)
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("one test of this feature uses a real server")
 async def test_queues_with_default_options_get_all_of_a_backlog(mesh: LocalMesh, edge: Node) -> None:
     await stored(edge, range(3000))

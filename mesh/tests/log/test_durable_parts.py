@@ -59,6 +59,7 @@ async def after_a_crash(folder: Path) -> list[Row]:
         shutil.rmtree(copy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -145,6 +146,7 @@ async def test_no_segment_keeps_the_old_frames_of_a_replaced_row(tmp_path: Path)
     assert not [path.name for path in folder.iterdir() if b"draft 16" in path.read_bytes()]
 
 
+@pytest.mark.slow
 async def test_large_rows_stay_in_segments_until_they_are_evicted(tmp_path: Path) -> None:
     (folder := tmp_path / "node").mkdir()
     store = LocalStore(folder / "db")
@@ -231,6 +233,7 @@ def table(batches: list[Batch]) -> LatestTable:
     return values
 
 
+@pytest.mark.slow
 def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
     for seed in range(300):
         chance = random.Random(seed)

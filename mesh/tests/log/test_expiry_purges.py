@@ -20,6 +20,8 @@ from meshfold_mesh.voter.store.route_usages import RouteUsages
 from meshfold_testing.broker.store import Stream
 from meshfold_testing.programs import BrokerProgram
 
+pytestmark = pytest.mark.slow
+
 DOORS = mf.route("edge/door/openings", int, retention="20s")
 
 
@@ -101,7 +103,6 @@ async def test_a_failing_purge_delays_no_attestation_and_the_next_leader_complet
     await mesh.until(lambda: not stored_messages(mesh))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_table", [False, True])
 async def test_a_fleet_expires_without_a_filter_up_to_the_oldest_retained_message(
     simulated_mesh: SimulatedMesh, purges: Purges, monkeypatch: pytest.MonkeyPatch, has_table: bool
@@ -136,7 +137,6 @@ async def test_a_fleet_expires_without_a_filter_up_to_the_oldest_retained_messag
     assert not [subject for subject in purges.filters if "*" in subject]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("routes", [3, scrubber.FILTERS_MAX + 1])
 async def test_a_scrub_reads_all_routes_in_one_pass(
     simulated_mesh: SimulatedMesh, purges: Purges, monkeypatch: pytest.MonkeyPatch, routes: int

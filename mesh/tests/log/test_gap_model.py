@@ -20,6 +20,8 @@ from meshfold_mesh.log.reading.gap_detector import REFILL_NS
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_security import Header, Opened
 
+pytestmark = pytest.mark.slow
+
 ROUTE = mf.route("edge/line/count", int, retention="1d")
 SECOND = 10**9
 

@@ -15,6 +15,8 @@ from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_testing.broker.consumer import Consumer, ConsumerConfig
 from meshfold_testing.broker.store import Stream
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("replicated", [0, 2])
 @pytest.mark.parametrize("is_latest", [False, True])

@@ -20,7 +20,7 @@ reads = ["plant/>"]
 [nodes]
 member = ["panel-*", "kiln", "office"]
 """
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 
 MINUTE = 60 * 10**9
 RETAINED = mf.route("plant/kiln/retained", int, retention="7d")
@@ -107,7 +107,6 @@ async def test_a_fleet_has_the_latest_values_of_devices_that_are_offline(
     assert values_of(await office.latest(levels)) == {("panel-1", None): 2, ("panel-2", None): 4}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["publish", "append", "pipeline"])
 async def test_events_expire_and_the_latest_values_stay(simulated_mesh: SimulatedMesh, writer: str) -> None:
     mesh = simulated_mesh
@@ -146,7 +145,6 @@ async def test_events_expire_and_the_latest_values_stay(simulated_mesh: Simulate
     assert handled == [1, 2, 3, 4]
 
 
-@pytest.mark.slow
 async def test_a_reader_finds_the_values_through_the_index(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     images = mf.route("plant/kiln/images", bytes, retention="7d")

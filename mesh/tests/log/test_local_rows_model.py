@@ -19,6 +19,8 @@ from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_testing.machine.scheduler import current
 
+pytestmark = pytest.mark.slow
+
 VERSIONS: list[mf.Route[Any]] = [
     mf.route("edge/line/count", kind, retention="1d") for kind in (int, str, float)
 ]

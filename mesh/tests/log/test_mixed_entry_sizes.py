@@ -11,6 +11,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log.client import puller
 from meshfold_mesh.protocol.store import PullEntries
 
+pytestmark = pytest.mark.slow
+
 BLOBS = route("camera/line/blobs", bytes, retention="1d")
 
 

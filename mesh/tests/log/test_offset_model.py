@@ -117,6 +117,7 @@ class NumbersModel(Model):
         assert self.offset.has(b"source", first, last) == (not missing)
 
 
+@pytest.mark.slow
 def test_the_numbers_of_a_source_agree_with_a_set(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "GAPS_MAX", GAPS)
     check_model(NumbersModel, histories=5, steps=600)
@@ -190,6 +191,7 @@ class ReaderModel(Model):
         assert self.tracker.is_full == (len(sizes) >= 3 or (len(sizes) == 2 and sum(sizes) >= 8))
 
 
+@pytest.mark.slow
 def test_a_saved_offset_covers_exactly_the_finished_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "UNFINISHED_ENTRIES_MAX", 2)
     monkeypatch.setattr(offset_tracker, "OPEN_BATCHES_MAX", 3)

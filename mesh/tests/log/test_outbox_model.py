@@ -354,6 +354,7 @@ class OutboxModel(Model):
         assert outbox.backlog(self.now_ms) == (0 if is_new else outbox.unsent)
 
 
+@pytest.mark.slow
 def test_an_outbox_agrees_with_its_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RECENT_BYTES_MAX", MEMORY_BYTES)
     monkeypatch.setattr(module, "EVICTED_BYTES_MIN", EVICTED_BYTES)

@@ -21,6 +21,8 @@ from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, Sections
 from meshfold_mesh.log.writing.announcements import Announcements
 from meshfold_mesh.log.writing.progress_reporter import ProgressReporter
 
+pytestmark = pytest.mark.slow
+
 COUNTS = route("edge", "line", "counts", schema=Schema.int(), retention="7d")
 
 
@@ -117,7 +119,6 @@ async def test_an_offset_has_passed_the_reports_that_it_read_offline(simulated_m
     assert [offset.has_passed(report) for report in reports] == [True, True, False]
 
 
-@pytest.mark.slow
 async def test_other_readers_see_only_the_events(simulated_mesh: SimulatedMesh) -> None:
     edge, office = await simulated_mesh.start("edge", "office")
     await write(edge, 1, b"a", 2)
@@ -150,7 +151,6 @@ async def test_coalescing_does_not_hide_that_an_event_was_ahead(
     assert (6, 1) in [(batch.first_seq, batch.count) for batch in batches]
 
 
-@pytest.mark.slow
 async def test_a_link_carries_reports_in_order_after_an_outage(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     centre = await mesh.add_site("centre")

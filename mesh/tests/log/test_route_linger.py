@@ -14,6 +14,8 @@ from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log.writing.sealing_queue import FRAME_EVENTS_MAX
 
+pytestmark = pytest.mark.slow
+
 LINGERING: Route[Any] = COUNTS.with_options(linger="1m")
 
 

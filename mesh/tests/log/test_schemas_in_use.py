@@ -12,6 +12,8 @@ from meshfold.core.errors import SchemaMismatch
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.store import DURABLE_SCHEMA, SchemaQuery
 
+pytestmark = pytest.mark.slow
+
 
 def orders(version: int) -> tuple[mf.Route[Any], Any]:
     """Return the route with a schema of which the voters can keep two, and a value."""
@@ -21,7 +23,6 @@ def orders(version: int) -> tuple[mf.Route[Any], Any]:
     return mf.route("shop/sales/orders", schema, retention="1m"), order(*range(120))
 
 
-@pytest.mark.slow
 async def test_a_new_schema_is_rejected_until_the_events_of_an_old_one_have_expired(
     simulated_mesh: SimulatedMesh,
 ) -> None:

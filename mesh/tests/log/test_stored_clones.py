@@ -9,13 +9,14 @@ from mesh.tests.support.storing import COUNTS, collect, store, values
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 
 def publish(node: Node, number: int) -> None:
     node.share(COUNTS)
     node.graph.publish(COUNTS, number)
 
 
-@pytest.mark.slow
 async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_stored_routes(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

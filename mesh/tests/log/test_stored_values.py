@@ -22,6 +22,8 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.route_lookup.routes import describe_route
 from meshfold_ops.cli import routes
 
+pytestmark = pytest.mark.slow
+
 LOAD = route("hub", "press", "load", schema=Schema.int(), retention="7d")
 ALARM = route("line", "press", "alarm", schema=Schema.bool(), retention="7d")
 
@@ -75,7 +77,6 @@ async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh:
         assert values(seen) == values(await read_all(mesh, latest=True)) == [9, 2]
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
     async def latest() -> str:
@@ -94,7 +95,6 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
             assert event is not None and event.value == 7 and event.time < stopped_ns
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_commands_show_an_output_without_readers_and_a_reader_without_events(mesh: LocalMesh) -> None:
     async def rows(*words: str) -> list[tuple[str | None, int]]:

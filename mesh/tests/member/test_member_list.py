@@ -16,6 +16,8 @@ from meshfold_mesh.presence.member_subscriber import MemberSubscriber
 from meshfold_mesh.protocol.discovery import ALIVE, MemberChanges, MemberListVersion
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30.0
 
 
@@ -74,7 +76,6 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
                 MemberListDelta.verified(forged, parts.trust.voters_by_tag)
 
 
-@pytest.mark.slow
 async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,7 @@ def test_a_reserved_name_is_no_voter_and_owns_nothing(name: str) -> None:
     assert not any(capability.actions & Action.OWN for capability in capabilities_for(name, is_open=True))
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(rules='[roles.all]\nleads = ["*"]\n[nodes]\nall = ["*"]')
 async def test_only_a_rule_that_says_so_gives_all_consumers(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh

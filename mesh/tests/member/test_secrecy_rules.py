@@ -14,7 +14,7 @@ from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.rules import parse_rules
 
-pytestmark = pytest.mark.slow_variants
+pytestmark = pytest.mark.slow
 
 CLOSED = """
 closed = true
@@ -95,7 +95,6 @@ async def test_a_live_route_is_sealed_once_its_rule_is_removed(
         assert f'{secrecy} = ["edge/kiln/live"]' in " ".join(status.out.split())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True])
 async def test_stored_plaintext_outlives_its_rule_and_an_outbox_is_encrypted(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, is_open: bool
@@ -129,7 +128,6 @@ async def test_plaintext_that_is_stored_after_the_rule_has_ended_is_rejected(
     assert [event.value for event in await panel.history(STORED)] == ["before"]
 
 
-@pytest.mark.slow
 async def test_a_link_carries_only_the_plaintext_that_a_rule_allowed(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

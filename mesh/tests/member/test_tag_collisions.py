@@ -15,6 +15,8 @@ from meshfold_mesh.protocol.replicas import REPLICA_ADMIT, AdmitReplica
 from meshfold_security import NodeKeys, tag_of
 from meshfold_security.replica import ReplicaKeys
 
+pytestmark = pytest.mark.slow
+
 
 def keys_with(tag: bytes, monkeypatch: pytest.MonkeyPatch) -> NodeKeys:
     """Return new keys that have a given tag."""

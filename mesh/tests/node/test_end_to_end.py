@@ -66,6 +66,7 @@ async def test_a_granted_reader_receives_values_in_order_with_their_producer(mes
     assert {event.producer for event in events} == {bytes.fromhex(edge.id)}
 
 
+@pytest.mark.slow
 async def test_the_accounting_equation_holds_after_a_clean_stop(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
@@ -146,6 +147,7 @@ async def test_a_restarted_producer_is_a_new_incarnation_from_one(mesh: LocalMes
     assert all(row.unexplained == 0 for row in rows)
 
 
+@pytest.mark.slow
 async def test_windows_on_a_route_go_on_when_its_producer_restarts(mesh: LocalMesh) -> None:
     seen: list[int] = []
 
@@ -204,6 +206,7 @@ def signed(mesh: LocalMesh, name: str, pattern: str, action: Action) -> Grant:
     )
 
 
+@pytest.mark.slow
 async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_does_not(
     mesh: LocalMesh,
 ) -> None:

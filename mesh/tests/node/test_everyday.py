@@ -71,6 +71,7 @@ def test_streams_that_nothing_refers_to_are_detached() -> None:
         assert [event.value for event in kept] == [1, 2]
 
 
+@pytest.mark.slow
 async def test_a_published_event_survives_a_crash_and_the_next_run_sends_it_unasked(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -94,6 +95,7 @@ async def test_a_published_event_survives_a_crash_and_the_next_run_sends_it_unas
     assert not (await simulated_mesh.status()).problems
 
 
+@pytest.mark.slow
 async def test_a_stream_starts_now_holds_up_nobody_and_detaches(simulated_mesh: SimulatedMesh) -> None:
     shop, office = await simulated_mesh.start("shop", "office")
     await shop.publish(ORDERS, Order(0), until="broker")
@@ -117,6 +119,7 @@ async def test_a_stream_starts_now_holds_up_nobody_and_detaches(simulated_mesh: 
     assert [reader.state for reader in parts_of(office).bridges.stored.values()] == ["closed"]
 
 
+@pytest.mark.slow
 async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh: SimulatedMesh) -> None:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
         add_up(node)
@@ -140,6 +143,7 @@ async def test_a_refused_stream_or_pipeline_leaves_nothing_attached(simulated_me
     assert office.graph.flow.edges() == []
 
 
+@pytest.mark.slow
 async def test_declarations_start_when_the_node_is_entered(mesh: mf.LocalMesh) -> None:
     mesh.grant("office", Capability(mf.Action.OWN, "state.internal.consumers.double.>"))
     office = mesh.node("office")

@@ -24,6 +24,8 @@ from meshfold_mesh.node.cancel_scope import CancelScope
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
+pytestmark = pytest.mark.slow
+
 #: The name of the node in whose context a task was started.
 OWNER = ContextVar("OWNER", default="")
 #: A failure ends the other tasks of its bridge or consumer.
@@ -173,7 +175,6 @@ async def no_app(node: Node) -> list[Bridge | Consumer]:
     return []
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it injects errors into the tasks of a real event loop")
 async def test_an_error_in_any_task_of_a_voter_is_in_the_log_and_in_status(
     mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -189,7 +190,6 @@ async def test_an_error_in_any_task_of_a_voter_is_in_the_log_and_in_status(
         assert name in broken, broken
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it injects errors into the tasks of a real event loop")
 async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
     mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

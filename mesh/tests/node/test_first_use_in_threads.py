@@ -18,6 +18,8 @@ from meshfold_mesh.consumers.queues.queues import Queues
 from meshfold_mesh.consumers.registry import ConsumerRegistry
 from meshfold_mesh.log.routes import DurableRoutes
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("path", "kind"),

@@ -13,6 +13,8 @@ from meshfold_mesh.protocol.lineage import Cause, LineageQuery
 from meshfold_ops.cli.why import cause_lines
 from meshfold_security import Identity
 
+pytestmark = pytest.mark.slow
+
 NOTES = mf.route("plant/machines/notes", int)
 RESULTS = mf.route("lab/tests/results", int, retention="1h")
 RULES = """

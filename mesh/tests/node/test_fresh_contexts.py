@@ -7,8 +7,12 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Final
 
+import pytest
+
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
+
+pytestmark = pytest.mark.slow
 
 JOBS: Final = mf.route("worker/app/jobs", str, retention="1d")
 LIVE: Final = mf.route("worker/app/live", str)

@@ -8,6 +8,8 @@ import meshfold as mf
 from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 LEVEL = mf.route("shop/tank/level", int)
 FLOW = mf.route("shop/tank/flow", int)
 ORDERS = mf.route("shop/sales/orders", int, retention="7d")

@@ -10,6 +10,8 @@ import meshfold as mf
 from meshfold.actors import Actor, In, Out, Tick
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 STORED = mf.route("camera/door/stored", int, retention="1d")
 LIVE = mf.route("camera/door/live", int)
 RESULTS = mf.route("office/door/results", str, retention="1d")

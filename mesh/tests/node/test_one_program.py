@@ -10,6 +10,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Order:
@@ -31,7 +33,6 @@ async def shop_app(node: mf.Node, stop: asyncio.Event) -> None:
         return 2 * order.cents
 
 
-@pytest.mark.slow
 async def test_replicas_publish_call_stream_pipe_and_read_history(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     _, van = await mesh.start(shop_app, "van")

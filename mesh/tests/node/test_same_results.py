@@ -20,6 +20,8 @@ from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_actors.actor import Run
 
+pytestmark = pytest.mark.slow
+
 MS: Final = 10**6
 #: Events from this time on only advance the watermarks. Their own results would need the end of the input.
 END_MS: Final = 60_000
@@ -411,7 +413,6 @@ def results_of(outputs: Outputs) -> Results:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.covers("M30", "M31", "M32", "M41", "M51", "M53", "M56", "M57", "M58", "M94", "M95", "R14")
 @pytest.mark.parametrize("case", CASES.values(), ids=list(CASES))
 def test_a_function_gives_the_same_results_in_every_place(case: Case) -> None:

@@ -10,6 +10,8 @@ import meshfold as mf
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 DAYS = mf.route("meter/line/days", int, retention="1d")
 LEVEL = mf.route("meter/line/level", int)
 

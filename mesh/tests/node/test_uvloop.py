@@ -20,7 +20,7 @@ from meshfold_mesh.transport import Login
 from meshfold_mesh.transport.nats import NatsTransport
 from meshfold_mesh.transport.tls_files import TlsFiles
 
-pytestmark = pytest.mark.real_server("another event loop")
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("another event loop")]
 
 ORDERS = mf.route("hub/shop/orders", int, retention="1d")
 

@@ -6,10 +6,11 @@ import pytest
 
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 DELAY_S = 0.01
 
 
-@pytest.mark.slow
 async def test_a_voter_starts_whichever_round_trip_is_cut(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     mesh.delay("hub", DELAY_S)

@@ -30,6 +30,8 @@ from meshfold_mesh.protocol.records import Heartbeat
 from meshfold_security import CLOCK_MS_MAX
 from tools.scale import simulated
 
+pytestmark = pytest.mark.slow
+
 ROUTES = [route("edge", "line", f"r{number}", schema=Schema.int()) for number in range(3)]
 
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
+
+pytestmark = pytest.mark.slow
 
 
 async def test_a_node_does_not_take_its_previous_run_for_a_clone(simulated_mesh: SimulatedMesh) -> None:

@@ -28,6 +28,8 @@ from meshfold_mesh.protocol.records import CONTROL_BYTES_MAX, Heartbeat, Tally, 
 from meshfold_security.grant import CHAIN_BYTES_MAX
 from meshfold_security.grant_store import GRANTS_EACH_MAX
 
+pytestmark = pytest.mark.slow
+
 Reading = dataclasses.make_dataclass("Reading", [(f"channel_{number}", float) for number in range(40)])
 ROUTES: list[Route[Any]] = [
     route("edge", "plant", f"tag-{number:040}", schema=Schema.of(Reading)) for number in range(300)
@@ -66,7 +68,6 @@ async def publish_on_all(edge: Node, panel: Node, value: float) -> None:
     await until(lambda: all((event := panel.graph.latest(r)) and event.value == reading for r in ROUTES))
 
 
-@pytest.mark.slow
 async def test_no_message_grows_with_the_number_of_routes(
     mesh: LocalMesh, sizes: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,8 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
 from meshfold_mesh.node.local_mesh import LocalMesh
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_member_says_once_that_the_only_voter_is_away_and_once_that_it_is_back(
     mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

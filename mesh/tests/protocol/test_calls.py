@@ -15,6 +15,8 @@ from meshfold_mesh.protocol.call import NOTHING, Call, ChangeRequest, Empty, Rec
 from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
 from tools.call_table import declared
 
+pytestmark = pytest.mark.slow
+
 CALLS = declared()
 #: Only the end of a link answers these.
 OF_LINKS = {"site_why", "site_write", "site_payload", "link_show"}

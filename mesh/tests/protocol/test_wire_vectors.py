@@ -172,6 +172,7 @@ def test_the_product_reads_the_vectors(form: str) -> None:
         assert outcome(OURS[form], case) == case["expect"], case["name"]
 
 
+@pytest.mark.slow
 def test_both_decoders_accept_the_same_reports_also_with_any_bit_changed() -> None:
     # The engine checks the whole report, but returns only its gaps to Python.
     def ours(case: Case) -> Case:

@@ -43,7 +43,7 @@ runs = ["alarm"]
 [nodes]
 panel = ["panel"]
 """
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 OWN = "panel/state/page"
 READ = "kiln/thermal/celsius"
 FOREIGN = "press/line/force"

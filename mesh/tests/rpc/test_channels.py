@@ -22,6 +22,8 @@ from meshfold_mesh.rpc.write_server import QUICK_MIN
 from meshfold_security.channel import REQUEST
 from meshfold_security.channel_table import ChannelTable
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_request_runs_once_whatever_becomes_of_its_channel(
@@ -84,7 +86,6 @@ async def test_an_observer_of_requests_runs_in_the_event_loop_only_while_it_is_q
         assert in_loop == [False] * QUICK_MIN + [True, True, False, False]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("earlier", [0, 1], ids=["box", "channel"])
 async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, earlier: int

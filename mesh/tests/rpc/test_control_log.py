@@ -19,6 +19,8 @@ from meshfold_mesh.rpc import control_log
 from meshfold_mesh.voter import log_handlers
 from meshfold_ops.cli import app as cli
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 60.0
 
 

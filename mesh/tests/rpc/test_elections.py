@@ -98,6 +98,7 @@ async def test_one_leads_and_the_next_one_has_a_higher_token(mesh: LocalMesh) ->
     assert first.number < second.number < third.number
 
 
+@pytest.mark.slow
 async def test_who_leads_is_seen_from_every_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         seen: list[str | None] = []

@@ -25,6 +25,8 @@ from meshfold_mesh.protocol.records import Query, encode
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.subjects import GROUP
 
+pytestmark = pytest.mark.slow
+
 #: Deeper than any decoder of Python follows.
 DEEP = encode(Query(REPORT.name, b'{"a":' + b"[" * 300_000 + b"]" * 300_000 + b"}"), 1)
 
@@ -68,7 +70,6 @@ async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: Local
             await listener.close()
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_retired_node_is_answered_nothing_where_its_login_still_lives(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("leaver") as leaver:

@@ -73,6 +73,7 @@ def serve_quotes(node: mf.Node, runs: list[int], seconds: float = 1.0, concurren
         return Quote(10 * order.count, node.name)
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(rules=RULES)
 async def test_granted_servers_share_concurrent_calls_and_take_over(mesh: SimulatedMesh) -> None:
     shop, pricing, spare, guest = await mesh.start("shop", "pricing", "spare", "guest")
@@ -104,6 +105,7 @@ async def test_granted_servers_share_concurrent_calls_and_take_over(mesh: Simula
     assert sorted(runs) == list(range(-1, 202))
 
 
+@pytest.mark.slow
 async def test_errors_and_compatible_schemas_cross(mesh: SimulatedMesh) -> None:
     shop, pricing = await mesh.start("shop", "pricing")
 
@@ -133,6 +135,7 @@ async def test_errors_and_compatible_schemas_cross(mesh: SimulatedMesh) -> None:
     assert not (await mesh.status()).problems
 
 
+@pytest.mark.slow
 async def test_a_deadline_cancels_the_function_and_the_calls_that_it_makes(mesh: SimulatedMesh) -> None:
     shop, pricing, stock = await mesh.start("shop", "pricing", "stock")
     ended_s: list[float] = []
@@ -173,6 +176,7 @@ async def test_a_call_that_is_held_up_beyond_its_deadline_does_not_run_whatever_
     assert runs == [1, 3]
 
 
+@pytest.mark.slow
 async def test_a_server_that_stops_finishes_its_calls_and_leaves_the_waiting_ones_to_another(
     mesh: SimulatedMesh,
 ) -> None:

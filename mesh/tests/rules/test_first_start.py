@@ -12,6 +12,8 @@ from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
 from meshfold_security import Grant
 
+pytestmark = pytest.mark.slow
+
 #: The latency of a slow disk, in simulated time.
 WRITE_S = 0.05
 RULES = """

@@ -11,6 +11,8 @@ from meshfold.core.errors import GrantDenied, TransportTimeout
 from meshfold.core.writes import DeviceState
 from meshfold.testing import SimulatedMesh, simulate
 
+pytestmark = pytest.mark.slow
+
 SETPOINT = mf.WriteBinding.logical("kiln", "thermal", "setpoint", schema=mf.Schema.float())
 REQUEST = SETPOINT.request.at_site("plant")
 STATE = SETPOINT.state.at_site("plant")
@@ -21,7 +23,6 @@ nodes.panel = ["panel"]
 """
 
 
-@pytest.mark.slow
 def test_write_requests_and_the_state_of_a_device_cross_a_link() -> None:
     applied: list[float] = []
 

@@ -26,7 +26,7 @@ from meshfold_mesh.voter.links import link_handlers
 from meshfold_security import Issuer
 from meshfold_security.tunnel import Card, LinkKey
 
-pytestmark = pytest.mark.slow_variants
+pytestmark = pytest.mark.slow
 
 FUEL = mf.route("engine/fuel/used", int, retention="30d")
 TOTALS = mf.route("office/fuel/total", int, retention="30d")
@@ -114,7 +114,6 @@ def test_an_invalid_link_is_refused_with_its_line(line: str, complaint: str) -> 
         parse_rules(f"[links.ships]\n{line}")
 
 
-@pytest.mark.slow
 async def test_handlers_pipelines_failover_history_and_commands_read_one_site_or_all(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -174,7 +173,6 @@ async def test_the_rules_say_who_reads_which_site(simulated_mesh: SimulatedMesh)
             node.read(FUEL.at_site(site))
 
 
-@pytest.mark.slow
 async def test_each_site_gets_its_own_setpoint_also_after_key_rotations(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -192,7 +190,6 @@ async def test_each_site_gets_its_own_setpoint_also_after_key_rotations(
     assert not (await south.command(f"link show {centre.name} --json")).json["routes"]
 
 
-@pytest.mark.slow
 async def test_a_token_admits_so_many_sites_with_fitting_names_until_they_are_removed(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
@@ -226,7 +223,6 @@ async def test_a_token_admits_so_many_sites_with_fitting_names_until_they_are_re
     await centre.until(lambda: events)
 
 
-@pytest.mark.slow
 async def test_a_site_that_the_rules_no_longer_name_gets_sends_and_calls_nothing(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -301,7 +297,6 @@ async def test_a_plan_shows_whom_a_link_would_trust(simulated_mesh: SimulatedMes
     assert "is blind to what it carries for north" in plan
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(voters=("a", "b", "c"))
 async def test_the_next_leader_rotates_the_keys_of_a_route_that_a_site_has_lost(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
@@ -349,7 +344,6 @@ async def invited_thief(centre: SimulatedMesh, token: Path, rules: str = "") -> 
     return thief
 
 
-@pytest.mark.slow
 async def test_a_token_gives_no_fingerprint_or_pinned_name_of_another_mesh_and_ends_with_a_removed_site(
     simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -385,7 +379,6 @@ async def test_a_token_gives_no_fingerprint_or_pinned_name_of_another_mesh_and_e
     assert list(await states(centre)) == ["north"]
 
 
-@pytest.mark.slow
 async def test_a_standby_takes_over_and_status_says_when_no_link_works(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
     (north,) = await fleet(centre, "north", options='offline_max = "1m"')
@@ -411,7 +404,6 @@ async def test_a_standby_takes_over_and_status_says_when_no_link_works(simulated
     assert "the link to north has received nothing" in str((await centre.status()).problems)
 
 
-@pytest.mark.slow
 async def test_a_site_at_its_quota_is_told_and_holds_up_nobody_else(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
     pictures = mf.route("engine/camera/picture", bytes, retention="30d")
@@ -431,7 +423,6 @@ async def test_a_site_at_its_quota_is_told_and_holds_up_nobody_else(simulated_me
     await centre.until(lambda: len(events) == 4)
 
 
-@pytest.mark.slow
 async def test_a_site_at_its_quota_does_not_fill_the_journal(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ import meshfold as mf
 from meshfold.core import Event
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 #: Days of a turn, in which a tenth of the edges run.
 TURN_DAYS = 3
 GRACE = "30d"
@@ -171,7 +173,6 @@ class Fleet:
         self.switch_off(edges[::2])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "days"), [(3, 9), pytest.param(50, 90, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]
 )

@@ -23,6 +23,8 @@ from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.messages import Bundle, ChannelOffset
 from security.tests.parties import Mesh
 
+pytestmark = pytest.mark.slow
+
 PRUNED_MAX = 2
 RUN_MAX = 3
 JOINED_MAX = 3

@@ -14,6 +14,8 @@ from mesh.tests.support.storing import COUNTS, collect, store, values
 from meshfold.core import Route, Schema, route
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 PICTURES = route("edge", "gate", "picture", schema=Schema.bytes(), retention="7d")
 SMALL = 'retention_bytes = "1MiB"'
 
@@ -47,7 +49,6 @@ async def row_of(mesh: SimulatedMesh) -> Any:
     return row
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"),
     [(0, 1), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (2, 0), (0, 0)))],
@@ -73,7 +74,6 @@ async def test_whole_runs_that_expire_before_the_link_sees_them_are_counted_at_b
     assert (await row_of(centre))["skipped"] == 3
 
 
-@pytest.mark.slow
 async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     centre = await linked(mesh)
@@ -90,7 +90,6 @@ async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: 
     assert await verdict_of(mesh) == await verdict_of(centre) == (1, "gaps", 4, 2)
 
 
-@pytest.mark.slow
 async def test_events_that_expire_before_a_new_journal_lists_their_route_are_counted(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -111,7 +110,6 @@ async def test_events_that_expire_before_a_new_journal_lists_their_route_are_cou
     assert await verdict_of(mesh) == await verdict_of(centre) == (1, "gaps", 4, 1)
 
 
-@pytest.mark.slow
 async def test_what_had_expired_before_there_was_a_link_is_no_loss(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
@@ -124,7 +122,6 @@ async def test_what_had_expired_before_there_was_a_link_is_no_loss(simulated_mes
     assert await verdict_of(mesh) == (0, "equal", 1, 1)
 
 
-@pytest.mark.slow
 async def test_events_that_wait_for_a_full_journal_are_backlog_and_are_counted_when_they_expire(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -141,7 +138,6 @@ async def test_events_that_wait_for_a_full_journal_are_backlog_and_are_counted_w
         assert (row["delivered"], row["skipped"], row["backlog"]) == (11, 9, 0)
 
 
-@pytest.mark.slow
 async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -163,7 +159,6 @@ async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     await mesh.until(lambda: values(events) == list(range(720)))
 
 
-@pytest.mark.slow
 async def test_the_history_of_a_lost_mirror_has_a_gap_until_its_link_returns(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -29,7 +29,7 @@ from meshfold_mesh.sites.messages import (
 )
 from meshfold_security.tunnel import check_statement, link_id
 
-pytestmark = pytest.mark.slow_variants
+pytestmark = pytest.mark.slow
 
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.slow] if seed else [])
@@ -56,7 +56,6 @@ def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
     sim.settle()
 
 
-@pytest.mark.slow
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("seed", SEEDS)
 def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in_order(seed: int) -> None:

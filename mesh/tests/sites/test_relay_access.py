@@ -23,6 +23,8 @@ from meshfold_mesh.sites.relay_connection import RelayConnection
 from meshfold_mesh.transport.broker.jwt import key_text
 from meshfold_security.tunnel import Card
 
+pytestmark = pytest.mark.slow
+
 CENTRE = Card(bytes(32), bytes(16), bytes(32), bytes(32), b"c" * 32)
 EDGE = CENTRE._replace(tunnel_pub=b"e" * 32)
 PROXY_LOGIN = b"Proxy-Authorization: Basic " + base64.b64encode(b"plant:se@cret")

@@ -13,6 +13,8 @@ from meshfold_mesh.sites.messages import Bundle
 from meshfold_mesh.sites.rpc_messages import RPC_BYTES_MAX
 from meshfold_security.tunnel import SESSION_MS, is_handshake
 
+pytestmark = pytest.mark.slow
+
 PICTURE_BYTES = 500_000
 DAY_S = 86_400
 
@@ -110,7 +112,6 @@ def test_an_end_that_is_alone_calls_rarely_and_forgets_its_keys() -> None:
         assert link.run(100, lambda: link.arrived("x")) < 70
 
 
-@pytest.mark.slow
 def test_control_messages_take_a_fifth_of_a_budget_at_most_and_events_the_rest() -> None:
     budget = Budget(14_000, 60)
     with closing(TimedLink(LinkRules(), bytes_per_s=10**6)) as link:

@@ -13,6 +13,8 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
 from meshfold_mesh.telemetry import TelemetrySettings
 
+pytestmark = pytest.mark.slow
+
 ORDERS = mf.route("shop/sales/orders", int, retention="1d")
 QUOTE = mf.call("office/sales/quote", int, int)
 

@@ -170,6 +170,7 @@ def test_the_guide_names_every_metric_and_no_other() -> None:
     assert set(re.findall(r"meshfold_\w+", guide)) == shown
 
 
+@pytest.mark.slow
 def test_routes_beyond_the_bound_stand_together() -> None:
     many = [replace(BRIDGE, route=f"edge/thermal/r{number:04}") for number in range(SERIES_MAX + 20)]
     metrics = samples(render([with_bridges(*many)]))
@@ -345,6 +346,7 @@ async def until(condition: Callable[[], tuple[int, str]], status: int) -> str:
     raise AssertionError(f"never {status}; last: {text}")
 
 
+@pytest.mark.slow
 async def test_readiness_follows_the_broker_down_and_up(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
 

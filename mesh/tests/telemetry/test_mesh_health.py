@@ -14,6 +14,8 @@ from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import REPORT, MeshHealth, ReportQuery
 from meshfold_mesh.telemetry.metrics import METRIC_SECTIONS, render
 
+pytestmark = pytest.mark.slow
+
 ORDERS = mf.route("shop/sales/orders", int, retention="7d")
 #: The voter has no grant for the route.
 RULES = """
@@ -38,7 +40,6 @@ async def scraped(mesh: SimulatedMesh, metric: str, **labels: str) -> list[float
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "route", [ORDERS, mf.route("shop/sales/{what}", int, retention="7d")], ids=["plain", "placeholder"]
 )
@@ -80,7 +81,6 @@ def test_lag_and_problems_of_a_slow_and_then_stopped_consumer(route: mf.Route[in
     simulate(test, rules=RULES)
 
 
-@pytest.mark.slow
 async def test_events_that_expire_while_a_consumer_is_stopped_are_reported(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -120,7 +120,6 @@ def test_only_the_operator_and_the_voters_see_the_whole_mesh() -> None:
     simulate(test, rules=RULES)
 
 
-@pytest.mark.slow
 async def test_the_age_of_the_newest_backup_survives_a_restart(simulated_mesh: SimulatedMesh) -> None:
     assert await scraped(simulated_mesh, "backup_age_seconds") == [math.inf]
     await simulated_mesh.advance("330s")

@@ -19,7 +19,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, TraceQuery
 from meshfold_mesh.telemetry import Recorder, TelemetrySettings
 
-pytestmark = pytest.mark.real_server("a real OTLP receiver")
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("a real OTLP receiver")]
 
 WAIT_S = 30.0
 RAW = route("edge", "thermal", "raw", schema=Schema.float("Celsius"))

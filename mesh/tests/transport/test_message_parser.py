@@ -11,6 +11,8 @@ from nats.errors import ProtocolError
 from meshfold.core.ports import Message
 from meshfold_mesh.transport.client import LINE_BYTES_MAX, MessageParser, _run_now
 
+pytestmark = pytest.mark.slow
+
 
 class Seen(Client):
     """Everything that a parser passes on, in order."""

@@ -178,6 +178,7 @@ async def test_close_does_not_end_a_flush(server: ScriptedServer) -> None:
     assert isinstance(outcomes[0], errors.FlushTimeoutError)
 
 
+@pytest.mark.slow
 async def test_unsent_bytes_block_the_reconnect(server: ScriptedServer) -> None:
     client = await server.connect(pending_size=0)
     silent = server.transport

@@ -589,6 +589,7 @@ class Way:
         sink.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 100_000])
 async def test_a_server_that_falls_silent_is_left_for_the_other_also_with_unsent_bytes(
     broker: NatsBroker, monkeypatch: pytest.MonkeyPatch, size: int

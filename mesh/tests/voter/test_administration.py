@@ -56,6 +56,8 @@ from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security import GrantStore
 
+pytestmark = pytest.mark.slow
+
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
 LINE = route("gate", "line", "speed", schema=Schema.int())
 
@@ -67,7 +69,6 @@ async def issue(mesh: LocalMesh, who: str, pattern: str, action: str) -> str:
     return str(done.document["id"])
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
@@ -105,7 +106,6 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
             assert bytes.fromhex(others) not in parts_of(hub).trust.book.policy.revoked
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_nobody_learns_by_guessing_which_grants_there_are(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub"):
@@ -230,7 +230,6 @@ async def test_a_command_that_is_none_leaves_a_short_trace(mesh: LocalMesh, tmp_
         assert max(len(repr(entry)) for entry in entries) < 2000
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_grant_reaches_no_further_back_by_other_questions(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
@@ -283,7 +282,6 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
         assert all(isinstance(row := page.rows[0], EventRow) and row.event["value"] == 7 for page in answers)
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_path: Path) -> None:
     assert mesh.context is not None and mesh.context.authority_dir is not None

@@ -13,11 +13,12 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import capabilities_for
 from meshfold_mesh.member.enrolment.join_client import join
 
+pytestmark = pytest.mark.slow
+
 STROKES = mf.route("press/ram/strokes", int)
 RULES = '[roles.panel]\nreads = ["press/>"]\n[nodes]\npanel = ["panel"]'
 
 
-@pytest.mark.slow
 async def test_closing_a_mesh_leaves_each_node_only_its_own_routes_and_its_roles(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:

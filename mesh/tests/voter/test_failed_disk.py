@@ -11,7 +11,7 @@ import pytest
 
 from meshfold_mesh.node.local_mesh import LocalMesh
 
-pytestmark = pytest.mark.real_server("real processes")
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("real processes")]
 
 WAIT_S = 100.0
 COMMON = """
@@ -41,7 +41,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("program", [BLOCKING, ASYNC], ids=["blocking", "async"])
 async def test_a_program_whose_voter_cannot_write_ends_with_an_error(mesh: LocalMesh, program: str) -> None:
     assert mesh.context is not None

@@ -8,6 +8,8 @@ import pytest
 
 from meshfold.testing import SimulatedMesh, simulate
 
+pytestmark = pytest.mark.slow
+
 
 async def grants_of(mesh: SimulatedMesh, name: str) -> list[dict[str, Any]]:
     listing = await mesh.command("grant ls --json")
@@ -24,7 +26,6 @@ async def pass_days(mesh: SimulatedMesh, days: int, *nodes: str) -> None:
     await mesh.advance(20)
 
 
-@pytest.mark.slow
 def test_a_renewal_replaces_the_grant_at_the_node_and_later_in_the_log() -> None:
     async def scenario(mesh: SimulatedMesh) -> None:
         await mesh.start("edge", "away")
@@ -50,7 +51,6 @@ def test_a_renewal_replaces_the_grant_at_the_node_and_later_in_the_log() -> None
     simulate(scenario, grace="7d")
 
 
-@pytest.mark.slow
 def test_a_temporary_grant_outlasts_the_first_term_of_its_issuer_and_ends_at_its_time() -> None:
     async def may_write(mesh: SimulatedMesh) -> bool:
         question = "grant explain panel kiln/zone/setpoint --action WRITE_REQUEST"

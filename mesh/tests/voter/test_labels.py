@@ -6,6 +6,7 @@ import base64
 import hmac
 import string
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
@@ -48,6 +49,7 @@ def labels(draw: st.DrawFn) -> EntryLabel:
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(labels(), st.text())
 def test_a_label_is_valid_only_with_its_ticket_subject_and_size(label: EntryLabel, junk: str) -> None:

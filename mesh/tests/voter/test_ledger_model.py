@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 from unittest.mock import patch
 
+import pytest
 from hypothesis import example, given, note, settings
 from hypothesis import strategies as st
 from msgspec import structs, to_builtins
@@ -40,6 +41,8 @@ from meshfold_security import Capability
 from meshfold_security.grant_store import GrantStore, Policy
 from meshfold_security.stored import Attestation
 from security.tests.parties import CLUSTER, NOW_MS, Mesh, Party
+
+pytestmark = pytest.mark.slow
 
 SUBJECTS = Subjects(CLUSTER)
 PLAIN, LATEST, OTHER = (Address.of("edge", "line", name).text for name in ("plain", "latest", "other"))

@@ -72,6 +72,7 @@ def test_lost_rows_are_forgotten_when_their_retention_ends() -> None:
     assert not stream.recorded.lost_events()
 
 
+@pytest.mark.slow
 def test_a_writer_cannot_make_the_record_grow() -> None:
     dice = Random(0)
     stream = Stream()

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from mesh.tests.support.node_parts import control_of, parts_of
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold_consensus.repair import discard_damage
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
+
+pytestmark = pytest.mark.slow
 
 
 async def test_the_policy_does_not_go_back_with_the_log(mesh: LocalMesh) -> None:

@@ -18,6 +18,8 @@ from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold_mesh.voter.policy.policy_rules import ENDED_MS, ended_revocations, follows
 from meshfold_security.policy_record import REVOKED_MAX
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge"), mesh.node("operator") as operator:

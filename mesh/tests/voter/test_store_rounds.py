@@ -23,6 +23,8 @@ from meshfold_mesh.voter.store.counting_lag import CountingLag
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.round_limiter import RoundLimiter
 
+pytestmark = pytest.mark.slow
+
 WATTS = mf.route("edge/meter/watts", int, retention="7d")
 
 
@@ -37,7 +39,6 @@ async def publish_for(mesh: SimulatedMesh, node: mf.Node, seconds: int, *routes:
         await mesh.advance(2)
 
 
-@pytest.mark.slow
 async def test_growing_and_expiring_routes_are_saved_twice_a_minute(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,7 +83,6 @@ async def test_events_expire_while_the_store_is_too_full_for_attestations(
     assert state is not None and state.expired_events
 
 
-@pytest.mark.slow
 async def test_a_voter_that_is_behind_is_reported_and_not_polled(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

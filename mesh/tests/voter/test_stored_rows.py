@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,8 @@ from meshfold_mesh.protocol.store import Retention, StreamOffset
 from meshfold_mesh.protocol.stored_rows import StoredRowsResponse
 from meshfold_mesh.voter.store.stored_rows import WRITER_RANGES_MAX, StoredRows
 from meshfold_mesh.voter.store.usage import RouteUsage
+
+pytestmark = pytest.mark.slow
 
 METER = b"meter..."
 

@@ -25,7 +25,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 
-pytestmark = pytest.mark.real_server("real processes")
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("real processes")]
 
 T = TypeVar("T")
 ASK_S = 2.0
@@ -112,7 +112,6 @@ async def leading(node: Node) -> GroupRow:
     )
 
 
-@pytest.mark.slow
 async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_catches_up(
     three: LocalMesh, processes: Processes, tmp_path: Path
 ) -> None:
@@ -163,7 +162,6 @@ async def to_lead(operator: Node, name: str) -> None:
                 await parts_of(operator).voter_client.ask_once(GROUP_STEP_DOWN, StepDown("control"), ASK_S)
 
 
-@pytest.mark.slow
 async def test_a_voter_that_stands_still_loses_the_lead_and_its_leases_with_it(
     three: LocalMesh, processes: Processes, tmp_path: Path
 ) -> None:

@@ -39,6 +39,8 @@ from meshfold_mesh.protocol.voters import (
 )
 from meshfold_security import Identity, KeyRotation, PolicyRecord
 
+pytestmark = pytest.mark.slow
+
 ASK_S = 5.0
 SECRET = route("edge", "vault", "secret", schema=Schema.str())
 
@@ -155,7 +157,6 @@ async def test_one_of_three_may_be_away_and_two_may_not(
         )
 
 
-@pytest.mark.slow
 async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Voters) -> None:
     async with voters.mesh.node("operator") as operator:
         ask = parts_of(operator).voter_client.ask
@@ -297,7 +298,6 @@ def test_a_folder_is_refused_with_other_founders(tmp_path: Path, monkeypatch: py
         mesh.node("hub").__enter__()
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("the server's own permissions")
 async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeout(
     voters: Voters, monkeypatch: pytest.MonkeyPatch

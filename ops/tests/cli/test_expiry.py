@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from mesh.tests.support.plain_server import write_pair
 from meshfold.testing import SimulatedMesh
@@ -13,6 +14,8 @@ from meshfold_mesh.member.own_files import own_files
 from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.transport import TlsFiles
+
+pytestmark = pytest.mark.slow
 
 DAY_MS = 86_400_000
 

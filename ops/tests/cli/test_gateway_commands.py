@@ -19,6 +19,8 @@ from meshfold_connectors.conformance.harness import until
 from meshfold_ops.cli.app import app
 from meshfold_ops.deploy.systemd import node_unit
 
+pytestmark = pytest.mark.slow
+
 
 def command(*words: object, code: int = 0) -> str:
     result = CliRunner().invoke(app, list(map(str, words)), catch_exceptions=False)
@@ -40,7 +42,6 @@ def test_check_lists_what_the_new_gateway_needs_and_its_unit_may_write_that(tmp_
     assert f'ReadWritePaths="/var/lib/line" "-{tmp_path}/line/pages"\n' in unit.text
 
 
-@pytest.mark.slow
 def test_run_starts_the_accepted_version_of_a_file_that_is_no_longer_recognisable(
     mesh: LocalMesh, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

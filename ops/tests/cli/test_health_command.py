@@ -119,6 +119,7 @@ def test_what_is_no_http_is_not_healthy() -> None:
     assert "not healthy" in answer.stdout
 
 
+@pytest.mark.slow
 def test_without_an_address_it_says_where_to_write_one() -> None:
     answer = CliRunner().invoke(app, ["node", "health"])
     assert isinstance(answer.exception, ConfigError)

@@ -145,6 +145,7 @@ def test_an_invite_tells_for_how_many_nodes_it_is_and_the_list_how_many_came(tmp
     assert (row["name"], row["state"], row["uses"], row["used"]) == ("worker", "open", 5, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "says"),
     [
@@ -163,6 +164,7 @@ def test_an_invite_that_makes_no_sense_is_refused_and_none_is_made(
     assert json.loads(CliRunner().invoke(app, invite(tmp_path, "--list")).stdout)["invites"] == []
 
 
+@pytest.mark.slow
 def test_an_invite_takes_its_url_from_the_option_the_variable_or_the_mesh(tmp_path: Path) -> None:
     def url(variable: str | None, *options: str) -> str:
         made = CliRunner().invoke(

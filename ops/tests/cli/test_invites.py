@@ -15,6 +15,8 @@ from mesh.tests.support.waiting import until
 from meshfold_ops.cli.app import app
 from meshfold_security.join import JoinToken
 
+pytestmark = pytest.mark.slow
+
 
 async def invite(machines: Machines, *options: str) -> str:
     context = str(machines.home / "hub" / "context.json")

@@ -23,6 +23,8 @@ from meshfold_ops.cli.top import TopSampler
 from meshfold_ops.console.parts import MeshPart
 from meshfold_ops.console.poller import MeshPoller
 
+pytestmark = pytest.mark.slow
+
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 #: The beginning of each problem that the test causes. A machine under load may add others.
 ERRORS = (

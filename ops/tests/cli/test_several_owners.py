@@ -10,10 +10,11 @@ from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Schema, route
 from meshfold_mesh.node.local_mesh import LocalMesh
 
+pytestmark = pytest.mark.slow
+
 ALARM = route("line", "press", "alarm", schema=Schema.int())
 
 
-@pytest.mark.slow
 async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for node in (a, b):
@@ -27,7 +28,6 @@ async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: Loc
         assert (await command(mesh, "route", "latest", ALARM.text, "--json")).document["value"] == 3
 
 
-@pytest.mark.slow
 async def test_a_route_that_is_not_shared_is_listed_with_all_its_nodes(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for node in (a, b):

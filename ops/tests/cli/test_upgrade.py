@@ -16,6 +16,8 @@ from meshfold_mesh.protocol.records import Heartbeat, encode
 from meshfold_mesh.protocol.upgrades import UPGRADE_FINISH, FinishUpgrade
 from meshfold_native import format_level_of
 
+pytestmark = pytest.mark.slow
+
 OLD = record_codec.NEWEST_LEVEL
 NEW = OLD + 1
 MODULES = (
@@ -44,7 +46,6 @@ async def status_of(mesh: SimulatedMesh) -> tuple[Any, ...]:
     return result.json["level"], *(row["name"] for row in result.json["behind"])
 
 
-@pytest.mark.slow
 async def test_the_level_rises_only_when_all_members_and_sites_can_read_it(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.lineage import PAGE_CAUSES, unknown_event
 from meshfold_ops.cli.cause_trace import cause_spans
 
+pytestmark = pytest.mark.slow
+
 CARDS = mf.route("till/sales/cards", str, retention="1d")
 ALARMS = mf.route("till/sales/alarm", bool, retention="1d")
 
@@ -84,7 +86,6 @@ def test_repeated_denied_and_very_old_causes_are_valid_spans() -> None:
     }
 
 
-@pytest.mark.slow
 async def test_one_trace_leads_from_a_total_at_the_centre_to_a_reading_at_an_edge(
     simulated_mesh: SimulatedMesh, receiver: tuple[str, list[Any]]
 ) -> None:

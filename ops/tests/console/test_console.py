@@ -114,6 +114,7 @@ async def test_a_route_is_read_only_while_a_page_shows_it(mesh: LocalMesh) -> No
         await visit(2)
 
 
+@pytest.mark.slow
 async def test_what_a_page_shows_is_asked_for_without_the_rest(mesh: LocalMesh) -> None:
     async with (
         mesh.node("hub") as hub,

@@ -24,6 +24,8 @@ from meshfold_ops.console.event_rows import point_of
 from meshfold_ops.console.history_feed import ROWS_MAX
 from ops.tests.support.console_client import console, feed
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Address:
@@ -109,7 +111,6 @@ def test_an_envelope_is_bounded_and_loses_no_spike(keys: int) -> None:
     ]
 
 
-@pytest.mark.slow
 async def test_tracebacks_and_dead_letters_go_only_to_who_may_read_them_and_only_they_redrive(
     mesh: LocalMesh,
 ) -> None:
@@ -175,7 +176,6 @@ async def test_tracebacks_and_dead_letters_go_only_to_who_may_read_them_and_only
         assert "nothing was redriven" in (await admin.post(**redrive(held, newest["event"]))).json()["error"]
 
 
-@pytest.mark.slow
 async def test_dead_letters_of_a_queue_and_of_a_failover_pipeline_are_listed_and_redriven(
     mesh: LocalMesh,
 ) -> None:

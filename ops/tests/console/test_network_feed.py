@@ -16,6 +16,8 @@ from meshfold_mesh.protocol.node_queries import PREVIEWS, Preview, PreviewQuery,
 from meshfold_ops.console.network_feed import network_feed
 from tools.sample_sites import GATEWAY, TAGS
 
+pytestmark = pytest.mark.slow
+
 RULES = """
 [roles.office]
 reads = ["*/line/means"]

@@ -12,6 +12,8 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_ops.console.parts import MeshPart
 from meshfold_ops.console.poller import MeshPoller
 
+pytestmark = pytest.mark.slow
+
 RULES = """
 roles.site = { publishes = ["{self}/>"], offline_max = "1d" }
 roles.server = { publishes = ["{self}/>"] }
@@ -20,7 +22,6 @@ nodes = { site = ["edge"], server = ["office"], admin = ["console"] }
 """
 
 
-@pytest.mark.slow
 async def test_only_a_node_without_offline_max_is_silent(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     shown: list[MeshPart] = []

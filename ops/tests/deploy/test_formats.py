@@ -35,6 +35,8 @@ from meshfold_ops.cli.app import command_tree
 from meshfold_security.tunnel import Card
 from ops.tests.support.packing import network_source
 
+pytestmark = pytest.mark.slow
+
 COUNTS = route("hub", "line", "counts", schema=Schema.int())
 #: Writes something into a folder, and returns the ways to open it.
 Writer = Callable[[Path], list[Callable[[], object]]]

@@ -32,6 +32,8 @@ from meshfold_ops.deploy.kubernetes.worker import join_worker
 from meshfold_ops.lookup.links import LinkListing
 from ops.tests.support.kubernetes_secrets import Secrets, replace_secrets
 
+pytestmark = pytest.mark.slow
+
 RULES = '[roles.web]\npublishes = ["kiln/>"]\n[nodes]\nweb = ["web-*"]\n'
 
 

@@ -17,6 +17,8 @@ from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import ProblemKind
 from meshfold_mesh.protocol.report import Report
 
+pytestmark = pytest.mark.slow
+
 
 async def test_status_shows_the_versions_of_an_app_until_they_agree(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
@@ -53,7 +55,6 @@ def test_different_versions_of_meshfold_are_one_warning_that_names_few_nodes() -
         msgspec.msgpack.decode(msgspec.msgpack.encode(lie), type=Report)
 
 
-@pytest.mark.slow
 def test_the_version_of_an_app_is_that_of_its_package_or_distribution(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

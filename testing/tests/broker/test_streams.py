@@ -207,6 +207,7 @@ async def test_the_capacity_limits_what_streams_reserve_and_hold(tmp_path: Path)
         await simulated.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "allowed"), [({"max_consumers": 2}, 2), ({}, 1000)], ids=str)
 async def test_a_stream_limits_its_consumers(
     client: WireClient, settings: dict[str, int], allowed: int

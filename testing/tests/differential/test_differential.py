@@ -14,6 +14,8 @@ from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
 from testing.tests.differential.plan import DAY_S, LOSSES, Fault, draw_plan
 
+pytestmark = pytest.mark.slow
+
 ENGINE_SEEDS = range(1, 301)
 MESH_SEEDS = range(1, 31)
 #: Further seeds that have found faults in the order of timers, and in the writers of a key.

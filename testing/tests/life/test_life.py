@@ -18,6 +18,8 @@ from testing.tests.life.actions.table import ACTIONS
 from testing.tests.life.known_failures import KNOWN_FAILURES, remaining_actions
 from testing.tests.life.life import Life
 
+pytestmark = pytest.mark.slow
+
 ROOT: Final = Path(__file__).parents[3]
 #: Most take about 20 s of CPU time, and seed 1 takes 100 s. `make soak` runs many more.
 QUICK_SEEDS: Final = (8,)
@@ -48,12 +50,10 @@ def test_the_plant_keeps_its_promises(seed: int) -> None:
     check(Life(seed))
 
 
-@pytest.mark.slow
 def test_revisions_reach_sites_that_fail() -> None:
     check(Life(4, actions=("revisions_are_rolled_out",)))
 
 
-@pytest.mark.slow
 def test_clean_stops_repeat_no_call_of_a_handler() -> None:
     check(Life(1, actions=("handlers_publish_during_clean_stops",)))
 
@@ -69,7 +69,6 @@ def test_the_plant_runs_for_three_years_without_an_operator(seed: int) -> None:
     )
 
 
-@pytest.mark.slow
 def test_each_known_failure_still_fails_in_its_way() -> None:
     for name in KNOWN_FAILURES:
         check(Life(known=name))
