@@ -273,8 +273,11 @@ def test_everything_ends_once_and_in_reverse_order_whatever_fails_or_is_cancelle
         assert earlier > later or tree.kinds[earlier] == tree.kinds[later] == "task"
 
 
-def test_pauses_double_up_to_the_longest() -> None:
-    assert list(itertools.islice(Backoff(1, 5).delays(), 5)) == [1, 2, 4, 5, 5]
+def test_pauses_double_up_to_the_longest_and_jitter_shortens_them_by_up_to_half() -> None:
+    runs = [list(itertools.islice(Backoff(1, 5).delays(), 5)) for _ in range(200)]
+    for longest_s, pauses_s in zip([1, 2, 4, 5, 5], zip(*runs, strict=True), strict=True):
+        assert 0.5 * longest_s <= min(pauses_s) < 0.6 * longest_s
+        assert 0.9 * longest_s < max(pauses_s) <= longest_s
 
 
 async def test_waiting_for_an_event_says_whether_it_was_set() -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections.abc import Awaitable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Self, TypeVar
@@ -36,17 +37,21 @@ RECANCEL_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """An exponential backoff for internal retries, in seconds. It doubles from `first_s` to `max_s`."""
+    """An exponential backoff for internal retries, in seconds. It grows from `first_s` to `max_s`."""
 
     first_s: float
     max_s: float
+    factor: float = 2.0
 
     def delays(self) -> Iterator[float]:
-        """Yield the delays indefinitely."""
+        """Yield the delays indefinitely.
+
+        Jitter shortens each by up to half, because one outage often makes many clients retry at once.
+        """
         pause_s = self.first_s
         while True:
-            yield pause_s
-            pause_s = min(2 * pause_s, self.max_s)
+            yield pause_s * random.uniform(0.5, 1.0)
+            pause_s = min(self.factor * pause_s, self.max_s)
 
 
 async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:

@@ -11,11 +11,12 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Final, NamedTuple
 
+from meshfold_core.concurrency.tasks import Backoff
+
 __all__ = ("LiveFrame", "LiveReader")
 
-#: The initial and the maximum backoff between connection attempts, in seconds.
-_BACKOFF_S: Final = 0.1
-_BACKOFF_MAX_S: Final = 5.0
+#: The backoff between connection attempts.
+_BACKOFF: Final = Backoff(0.1, 5.0)
 
 
 class LiveFrame(NamedTuple):
@@ -46,7 +47,7 @@ class LiveReader:
         self._newest: LiveFrame | None = None
         self._broken = False
         self._closed = threading.Event()
-        self._backoff_s = _BACKOFF_S
+        self._pauses = _BACKOFF.delays()
         self._thread = threading.Thread(target=self._run, name="meshfold camera", daemon=True)
         self._thread.start()
 
@@ -74,8 +75,7 @@ class LiveReader:
             if not self._closed.is_set():
                 self._report(reason)
             self._broken = True
-            self._closed.wait(self._backoff_s)
-            self._backoff_s = min(self._backoff_s * 2, _BACKOFF_MAX_S)
+            self._closed.wait(next(self._pauses))
 
     def _read(self, container: Any) -> None:
         for number, frame in enumerate(container.decode(video=0)):
@@ -83,7 +83,7 @@ class LiveReader:
                 return
             if number == 0:
                 self._report(None)
-                self._backoff_s = _BACKOFF_S
+                self._pauses = _BACKOFF.delays()
             if frame.is_corrupt:
                 self._broken = True
                 continue

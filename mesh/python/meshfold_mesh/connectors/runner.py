@@ -28,7 +28,7 @@ from meshfold_mesh.rpc.election import Election
 __all__ = ("BACKOFF", "CLOSE_S", "OPEN_S", "ConnectorRunner", "client_name", "is_cancelled")
 
 #: The backoff between connection attempts.
-BACKOFF: Final = Backoff(0.2, 10.0)
+BACKOFF: Final = Backoff(0.2, 5.0)
 #: Seconds that `open` and `close` may take.
 OPEN_S: Final = 30.0
 CLOSE_S: Final = 5.0

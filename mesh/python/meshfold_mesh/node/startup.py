@@ -8,12 +8,11 @@ waits for the steps in `start_within` instead.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import Backoff, wait_for_event
+from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import (
     ConfigError,
     FrameRejected,
@@ -24,12 +23,12 @@ from meshfold_core.errors import (
     TransportTimeout,
 )
 from meshfold_core.logs import get_logger
+from meshfold_mesh.transport.dialing import RECONNECT
 
 __all__ = ("StartupStep", "start_in_background", "start_within")
 
 #: Seconds after which a node starts offline, unless a step fails earlier.
 ALONE_S: Final = 4.0
-BACKOFF: Final = Backoff(0.2, 2.0)
 PROBLEM: Final = "alone"
 
 #: A startup step. It may be called again after an error.
@@ -109,7 +108,7 @@ def _is_server_offline(error: MeshfoldError) -> bool:
 
 
 async def _repeat(step: StartupStep, on_error: Callable[[MeshfoldError], None]) -> None:
-    for pause_s in BACKOFF.delays():
+    for pause_s in RECONNECT.delays():
         try:
             await step()
             return
@@ -117,8 +116,7 @@ async def _repeat(step: StartupStep, on_error: Callable[[MeshfoldError], None]) 
             if not _may_pass(error):
                 raise
             on_error(error)
-        # Add jitter, because many nodes may be waiting for the same server.
-        await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+        await asyncio.sleep(pause_s)
 
 
 def _may_pass(error: MeshfoldError) -> bool:

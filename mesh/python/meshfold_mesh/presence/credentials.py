@@ -10,17 +10,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import Subtasks, wait_for_event
+from meshfold_core.concurrency.tasks import Backoff, Subtasks, wait_for_event
 from meshfold_core.errors import (
     FrameRejected,
     GrantDenied,
@@ -84,10 +84,8 @@ GRANTLESS_S: Final = 5.0
 #: A routine refresh, and any at the low reporting rate, keeps a login for this many milliseconds unless its
 #: basis changes. Each new one costs a reconnect, and about 50 kB. A login is valid for at least a day.
 KEEP_LOGIN_MS: Final = 6 * 3_600_000
-#: If the server rejects the login, the node requests a new one immediately, and then with exponential backoff
-#: up to the maximum.
-REFUSED_S_MIN: Final = 0.5
-REFUSED_S_MAX: Final = 30.0
+#: If the server rejects the login, the node requests a new one immediately, and then with this backoff.
+REFUSED: Final = Backoff(0.5, 30.0)
 #: The maximum identity renewals that wait to be saved while the disk is full. Beyond that, the oldest is
 #: dropped.
 UNSAVED_MAX: Final = 64
@@ -127,8 +125,8 @@ class Credentials:
         self._incomplete = False
         #: whether the next refresh also renews the login at the broker
         self._renew_login = False
-        #: the backoff before the next login, if the server rejected the last one
-        self._refused_s = 0.0
+        #: the delays before further logins; None unless the server has rejected the last one
+        self._login_delays: Iterator[float] | None = None
         self._started = False
         #: the backoff before the next attempt, while no voter responds or credentials from a former issuer
         #: are in use; otherwise 0
@@ -202,12 +200,10 @@ class Credentials:
         if event.kind != "connected":
             return
         if not self._connection.transport.narrow:
-            self._refused_s = 0.0
+            self._login_delays = None
             return
-        # Add jitter, because the server may have rejected many nodes at once.
-        pause_s = self._refused_s * random.uniform(0.5, 1.0)
-        self._scope.call_later(pause_s, self.renew_login_soon)
-        self._refused_s = min(max(2 * self._refused_s, REFUSED_S_MIN), REFUSED_S_MAX)
+        self._login_delays = self._login_delays or chain([0.0], REFUSED.delays())
+        self._scope.call_later(next(self._login_delays), self.renew_login_soon)
 
     async def _fetch_first(self) -> bool:
         """Retry until a voter responds. Return whether the broker login has new permissions."""

@@ -22,7 +22,7 @@ from meshfold_core.ports.transport import Message
 from meshfold_mesh.sites.relay_access import RelayAccess, check_relay
 from meshfold_mesh.transport.client import UNSENT_BYTES
 from meshfold_mesh.transport.connection import NatsConnection
-from meshfold_mesh.transport.dialing import Dialing
+from meshfold_mesh.transport.dialing import RECONNECT, STEADY_S, Dialing
 from meshfold_security.tunnel import Card
 
 __all__ = ("SUBJECTS_DENIED", "RelayConnection", "caller", "subject_prefix")
@@ -36,9 +36,6 @@ PING_S: Final = 120
 #: within `ANSWER_S`.
 QUIET_S: Final = 10.0
 ANSWER_S: Final = 30.0
-#: The reconnect backoff is an eighth of the outage so far, clamped to this range in seconds.
-RETRY_S_MIN: Final = 0.25
-RETRY_S_MAX: Final = 60.0
 SUBJECTS_DENIED: Final = "its login must be allowed to publish and subscribe to mflink.>"
 _LOST: Final = "the connection is lost"
 
@@ -135,13 +132,13 @@ class RelayConnection:
         urls = check_relay(url)
         access = access or RelayAccess()
         loop = asyncio.get_running_loop()
-        worked_s = loop.time()
+        pauses = RECONNECT.delays()
         while True:
             began_s = loop.time()
             was_connected = await self._connect_once(urls, access, working)
-            if was_connected and loop.time() - began_s > QUIET_S:
-                worked_s = loop.time()
-            await asyncio.sleep(min(max((loop.time() - worked_s) / 8, RETRY_S_MIN), RETRY_S_MAX))
+            if was_connected and loop.time() - began_s >= STEADY_S:
+                pauses = RECONNECT.delays()
+            await asyncio.sleep(next(pauses))
 
     async def _connect_once(
         self, urls: tuple[str, ...], access: RelayAccess, working: Callable[[], None]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import ssl
 import time
@@ -30,7 +31,7 @@ from meshfold_core.errors import MeshfoldError, TransportClosed
 from meshfold_core.ports.transport import Message, MessageHandler
 from meshfold_mesh.base.forks import register_after_fork
 from meshfold_mesh.transport.arrivals import ArrivalTimes
-from meshfold_mesh.transport.dialing import WEBSOCKET_SCHEMES, ask_proxy, open_streams
+from meshfold_mesh.transport.dialing import RECONNECT, STEADY_S, WEBSOCKET_SCHEMES, ask_proxy, open_streams
 from meshfold_mesh.transport.tls_files import TlsFiles
 
 __all__ = ("HardenedClient", "MessageParser")
@@ -366,6 +367,11 @@ class HardenedClient(Client):
         #: by the id of their subscription
         self._handlers: dict[bytes, MessageHandler] = {}
         self._has_hung_up = False
+        self._pauses = RECONNECT.delays()
+        #: the servers that were tried since the last pause
+        self._tried: set[ParseResult] = set()
+        #: when the current connection was established, by the monotonic clock
+        self._connected_s = math.inf
         self.arrivals = ArrivalTimes()
 
     async def listen(self, subject: str, handler: MessageHandler) -> Subscription:
@@ -491,12 +497,14 @@ class HardenedClient(Client):
 
     async def _connect_to_server(self, s: Any) -> None:
         """No option selects a transport or replaces a certificate: `test_options_are_missing`."""
+        await self._close_transport()
+        if self.is_reconnecting:
+            await self._back_off(s.uri)
         if self._has_hung_up:
             # `wait_for` loses a cancellation that coincides with its result, and nats-py would then reconnect
             # forever.
             raise asyncio.CancelledError
         s.last_attempt = time.monotonic()
-        await self._close_transport()
         self._transport_encrypted = False
         timeout_s = self.options["connect_timeout"]
         tls = None
@@ -511,6 +519,21 @@ class HardenedClient(Client):
             socket = self._transport = _Socket(self.proxy)
             await socket.connect(s.uri, READ_BYTES, timeout_s)
 
+    async def _back_off(self, server: ParseResult) -> None:
+        """Pause once all servers were tried.
+
+        The pause of nats-py is constant, and with its `reconnect_to_server_handler` an unexpected error ends
+        all reconnects: `test_an_offline_node_dials_rarely_and_returns_soon` in `test_reconnects.py`.
+        """
+        if time.monotonic() - self._connected_s >= STEADY_S:
+            self._pauses = RECONNECT.delays()
+            self._tried.clear()
+        self._connected_s = math.inf
+        if server in self._tried:
+            self._tried.clear()
+            await asyncio.sleep(next(self._pauses))
+        self._tried.add(server)
+
     async def _process_connect_init(self) -> None:
         """An invalid greeting ends all reconnects: `test_an_error_ends_the_reconnects_silently`."""
         step_s = self.options["connect_timeout"]
@@ -524,6 +547,7 @@ class HardenedClient(Client):
             self.options["connect_timeout"] = step_s
         parser = self._ps = MessageParser(self, self._deliver, self._malformed)
         self.arrivals = parser.arrivals
+        self._connected_s = time.monotonic()
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         """Extend the timeout once the server has sent its greeting.

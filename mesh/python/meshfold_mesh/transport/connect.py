@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import random
-from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import Backoff
 from meshfold_core.errors import TransportClosed
 from meshfold_core.logs import get_logger
+from meshfold_mesh.transport.dialing import RECONNECT
 from meshfold_mesh.transport.nats import NatsTransport
 
 __all__ = ("connect_within",)
-
-BACKOFF: Final = Backoff(0.2, 2.0)
 
 _log = get_logger("meshfold.mesh")
 
@@ -31,7 +27,7 @@ async def connect_within(
     loop = asyncio.get_running_loop()
     end = loop.time() + wait_s
     logged = False
-    for pause_s in BACKOFF.delays():
+    for pause_s in RECONNECT.delays():
         try:
             await transport.connect(owner)
             return
@@ -41,5 +37,4 @@ async def connect_within(
             if not logged:
                 _log.warning("%s waits for its server: %s", name, error)
                 logged = True
-        # Add jitter, because many nodes may be waiting for the same server.
-        await asyncio.sleep(min(pause_s * random.uniform(0.5, 1.0), max(0.0, end - loop.time())))
+        await asyncio.sleep(min(pause_s, max(0.0, end - loop.time())))

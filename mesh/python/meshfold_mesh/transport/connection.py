@@ -24,7 +24,7 @@ from meshfold_core.extras import install_hint
 from meshfold_core.logs import get_logger
 from meshfold_core.ports.transport import Message, MessageHandler
 from meshfold_mesh.transport.client import UNSENT_BYTES, HardenedClient
-from meshfold_mesh.transport.dialing import Dialing
+from meshfold_mesh.transport.dialing import RECONNECT, Dialing
 from meshfold_mesh.transport.login import Login, jwt_expiry_s
 from meshfold_mesh.transport.server_order import is_local, local_first
 from meshfold_mesh.transport.server_versions import SUPPORTED_VERSIONS, too_old
@@ -32,7 +32,6 @@ from meshfold_mesh.transport.server_versions import SUPPORTED_VERSIONS, too_old
 __all__ = ("Interest", "NatsConnection")
 
 CONNECT_S = 5.0
-RECONNECT_WAIT_S = 0.1
 STEP_S = 2
 #: The login timeout allows for 16 kbit/s minus the overhead of TCP, and for a TLS handshake of this size.
 LOGIN_BYTES_PER_S = 1800
@@ -160,6 +159,8 @@ class NatsConnection:
         # From now on the client reconnects by itself, until its login is rejected.
         self.client.options["max_reconnect_attempts"] = -1
         self.client.options["dont_randomize"] = False
+        # `HardenedClient` has a backoff instead.
+        self.client.options["reconnect_time_wait"] = 0
         version = self.client.server_version()
         if too_old(version):
             await self.abandon()
@@ -182,7 +183,7 @@ class NatsConnection:
             allow_reconnect=self._dialing.reconnects,
             connect_timeout=self._dialing.step_s,
             max_reconnect_attempts=1,
-            reconnect_time_wait=RECONNECT_WAIT_S,  # type: ignore[arg-type]  # seconds, fractions allowed
+            reconnect_time_wait=RECONNECT.first_s,  # type: ignore[arg-type]  # seconds, fractions allowed
             ping_interval=self._dialing.ping_s,
             max_outstanding_pings=PINGS_OUT_MAX,
             pending_size=UNSENT_BYTES,

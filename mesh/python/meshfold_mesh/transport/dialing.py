@@ -1,4 +1,4 @@
-"""How a connection reaches its server: the timeouts, the address, and the optional HTTP proxy."""
+"""How a connection reaches its server: timeouts, backoff, the address, and the optional HTTP proxy."""
 
 from __future__ import annotations
 
@@ -11,15 +11,28 @@ from itertools import zip_longest
 from typing import Final
 from urllib.parse import ParseResult, unquote, urlparse
 
-from meshfold_core.concurrency.tasks import Subtasks
+from meshfold_core.concurrency.tasks import Backoff, Subtasks
 from meshfold_core.errors import ConfigError
 
-__all__ = ("WEBSOCKET_SCHEMES", "Dialing", "ask_proxy", "check_proxy", "open_streams")
+__all__ = (
+    "RECONNECT",
+    "STEADY_S",
+    "WEBSOCKET_SCHEMES",
+    "Dialing",
+    "ask_proxy",
+    "check_proxy",
+    "open_streams",
+)
 
 WEBSOCKET_SCHEMES: Final = ("ws", "wss")
 #: Seconds before the next address of a host name is tried,
 #: without waiting for the last one to fail (RFC 8305).
 NEXT_ADDRESS_S: Final = 0.25
+#: The backoff between attempts to connect to a NATS server. A delay stays below half of the outage so far,
+#: plus `first_s`, so a restart of the server is noticed quickly.
+RECONNECT: Final = Backoff(0.1, 5.0, factor=1.2)
+#: The backoff begins again once a connection has lasted this many seconds.
+STEADY_S: Final = 5.0
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import Backoff, all_of, wait_for_event
+from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import (
     ConfigError,
     GrantDenied,
@@ -25,6 +25,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.ports.transport import Message, MessageHandler, Subscribed, TransportEvent
 from meshfold_mesh.transport.client import UNSENT_BYTES, UNSENT_BYTES_MAX
 from meshfold_mesh.transport.connection import DRAIN_S, Interest, NatsConnection
+from meshfold_mesh.transport.dialing import RECONNECT, STEADY_S
 from meshfold_mesh.transport.login import Login, login_faults
 from meshfold_mesh.transport.server_order import is_local
 from meshfold_mesh.transport.server_versions import SUPPORTED_VERSIONS
@@ -37,9 +38,6 @@ __all__ = ("NatsTransport", "check_url", "check_urls")
 #: A login is renewed after this fraction of its remaining lifetime.
 RENEW_AT = 2 / 3
 RENEW_S_MIN = 0.2
-RECONNECT = Backoff(0.1, 5.0)
-#: If a connection fails sooner than this, the next attempt waits for a backoff.
-STEADY_S = 5.0
 #: The seconds that a replaced connection waits for pending responses.
 RETIRE_S = 10.0
 #: Seconds for a subscription, and for a message, to reach the other servers of a cluster.
@@ -125,6 +123,8 @@ class NatsTransport:
         self._retiring: list[NatsConnection] = []
         self._closed = False
         self._lost_at: float | None = None
+        #: the seconds by which other nodes may reconnect later than this one did, because of their backoff
+        self.reconnect_spread_s = 0.0
         #: an ordered set of the pending results of `ping`
         self._pongs: dict[asyncio.Future[bool], None] = {}
 
@@ -196,7 +196,7 @@ class NatsTransport:
                 detail,
                 SUPPORTED_VERSIONS,
             )
-        self._log_outage(kind)
+        self._record_outage(kind)
         if kind == "disconnected":
             for pong in self._pongs:
                 if not pong.done():
@@ -209,7 +209,7 @@ class NatsTransport:
                 self._counts["listener_error"] += 1
                 _log.exception("listener of %s", kind)
 
-    def _log_outage(self, kind: str) -> None:
+    def _record_outage(self, kind: str) -> None:
         """Log when the server is lost, and when it is back."""
         now = time.monotonic()
         if kind == "disconnected" and self._lost_at is None:
@@ -217,6 +217,7 @@ class NatsTransport:
             _log.warning("%s lost the server at %s and is reconnecting", self._name, ", ".join(self._urls))
         elif kind == "connected" and self._lost_at is not None:
             _log.warning("%s is connected again after %.1f s", self._name, now - self._lost_at)
+            self.reconnect_spread_s = min((now - self._lost_at) / 2, RECONNECT.max_s)
             self._lost_at = None
 
     async def connect(self, owner: Scope | None = None) -> None:

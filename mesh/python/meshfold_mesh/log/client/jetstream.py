@@ -122,7 +122,7 @@ class JetStream:
         self._labels = itertools.count(1)
         #: how often the connection was lost; the server may have restarted each time
         self.outages = 0
-        #: when it came back, by the clock of the event loop; None while it is lost
+        #: by when all nodes have reconnected, by the clock of the event loop; None while it is lost
         self.reconnected_at: float | None = None
         connection.transport.on_event(self._on_event)
 
@@ -133,7 +133,9 @@ class JetStream:
 
     def _on_event(self, event: TransportEvent) -> None:
         if event.kind == "connected" and self.reconnected_at is None:
-            self.reconnected_at = asyncio.get_running_loop().time()
+            self.reconnected_at = (
+                asyncio.get_running_loop().time() + self._connection.transport.reconnect_spread_s
+            )
         elif event.kind == "disconnected":
             self.reconnected_at = None
             self.outages += 1
