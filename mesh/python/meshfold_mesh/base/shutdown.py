@@ -16,13 +16,13 @@ from typing import Any, Final
 from meshfold_core.logs import get_logger
 from meshfold_mesh.base.polling import poll_until
 
-__all__ = ("CLOSING_S", "SHUTDOWN_TIMEOUT_S", "Caller", "Running", "Shutdown", "current_caller")
+__all__ = ("CLOSING_S", "SHUTDOWN_TIMEOUT_S", "Caller", "Running", "Shutdown", "current_caller", "listed")
 
 #: The default of the setting `shutdown_timeout`.
 SHUTDOWN_TIMEOUT_S: Final = 30.0
 #: Seconds that a process supervisor should allow for the second phase: checkpoints, flushing and leaving.
 CLOSING_S: Final = 30.0
-#: Maximum number of calls that one log message names.
+#: Maximum number of calls or routes that one log message names.
 NAMED_MAX: Final = 8
 
 #: Returns a description of each call of application code that is in progress.
@@ -96,7 +96,7 @@ class Shutdown:
     async def wait_until_idle(self) -> None:
         """After `begin`, wait until no tracked code runs, or until the deadline."""
         if calls := self.running():
-            _log.info("the node is stopping, and waits up to %g s for %s", self.timeout_s, _listed(calls))
+            _log.info("the node is stopping, and waits up to %g s for %s", self.timeout_s, listed(calls))
         await poll_until(lambda: self.is_overdue or not self.running())
 
     async def finish(self, running: Running, timeout_s: float | None = None) -> None:
@@ -113,11 +113,12 @@ class Shutdown:
             advice = f"; to allow more than {self.timeout_s:g} s, raise the setting shutdown_timeout"
             _log.warning(
                 "code that has not finished is cut off: %s%s",
-                _listed(calls),
+                listed(calls),
                 advice if timeout_s is None else "",
             )
 
 
-def _listed(calls: Sequence[str]) -> str:
-    more = f" and {len(calls) - NAMED_MAX} more" if len(calls) > NAMED_MAX else ""
-    return ", ".join(calls[:NAMED_MAX]) + more
+def listed(names: Sequence[str]) -> str:
+    """Join the first names for a log message, and count the others."""
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more

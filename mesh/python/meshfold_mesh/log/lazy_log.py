@@ -167,9 +167,9 @@ class LazyLog:
         return await self.routes.payloads.fetch(location, query, timeout_s)
 
     async def wait_for_recovered_outboxes(self) -> None:
-        """See `OutboxRecovery.wait_until_sent`."""
+        """See `OutboxRecovery.wait_until_confirmed`."""
         if self._routes is not None:
-            await self._routes.earlier.wait_until_sent()
+            await self._routes.earlier.wait_until_confirmed()
 
     def attributions(self) -> list[RouteAttribution]:
         """See `DurableRoutes.attributions`."""

@@ -11,9 +11,10 @@ from typing import Any, Final
 
 from meshfold_consensus import Fence
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.concurrency.tasks import all_of, first_of
 from meshfold_core.errors import Fenced, WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.policy import FlowPolicy
@@ -22,6 +23,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import iterate_in
+from meshfold_mesh.base.shutdown import listed
 from meshfold_mesh.live import Bridge, Publisher
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
@@ -67,6 +69,8 @@ LIVE_FLOW: Final = FlowPolicy("isolate", None, "none", "queued", "drop_oldest")
 #: The seconds that `follow_latest` waits for the store, before it reads the outboxes.
 STORE_S: Final = 5.0
 
+_log = get_logger("meshfold.mesh")
+
 
 class DurableRoutes:
     """The durable routes of one node. It is created when the first one is used."""
@@ -96,6 +100,7 @@ class DurableRoutes:
         self.payloads = payloads
         self._local = local
         store = LocalStore(me.store.restart_state.database_path, lambda: log.uses_shreddable_route)
+        scope.defer(self._log_unsent)
         self.committer = Committer(scope, store)
         self._indexer = Indexer(log, scope)
         self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer, self._indexer)
@@ -106,8 +111,9 @@ class DurableRoutes:
         self._scope = scope.child("bridges")
         scope.defer(self.earlier.stop)
         # The readers close first, and then what they have caused is stored.
-        for table in (self._shares, self._reads):
-            scope.defer(partial(_close_together, table))
+        scope.defer(partial(_close_together, self._shares))
+        scope.defer(self._send_outboxes)
+        scope.defer(partial(_close_together, self._reads))
         log.acknowledgements.on_own = lambda query: self._on_acknowledged(me.identity, query)
         handlers.serve(DURABLE_RESUME, log.acknowledgements.on_resume)
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
@@ -344,6 +350,30 @@ class DurableRoutes:
                 lambda: all(
                     share.state == "closed" or share.outbox.sent >= row for share, row in rows.items()
                 )
+            )
+
+    async def _send_outboxes(self) -> None:
+        """Wait until the broker has the events of all outboxes, or until the deadline of the shutdown.
+
+        An outbox that cannot be sent now is not waited for.
+        """
+        shares = [share for share in self._shares.values() if share.state != "closed"]
+        for share in self._shares.values():
+            if share.state == "closed" and share.outbox.unsent and share.options.token is None:
+                self.earlier.take_back(share.outbox.rows.name)
+
+        async def send() -> None:
+            await all_of([self.earlier.wait_until_sent(), *(share.wait_until_sent() for share in shares)])
+
+        await first_of(send(), poll_until(lambda: self._me.shutdown.is_overdue))
+
+    def _log_unsent(self) -> None:
+        # The bridges report what is lost with a temporary folder.
+        if (unsent := self.log.outboxes.unsent()) and not self._me.context.temporary_state:
+            _log.warning(
+                "%s has closed, and keeps unsent batches on its disk for its next run: %s",
+                self._me.name,
+                listed([f"{count} of {address.short}" for address, count in unsent.items()]),
             )
 
     async def store_payload(self, event: Event[Any], timeout_s: float) -> None:

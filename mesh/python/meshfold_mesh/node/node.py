@@ -135,7 +135,9 @@ class Node:
 
     A node stops in two phases. First it takes no new work, and its running handlers, calls, jobs and
     pipelines finish while the node still works. What exceeds the setting `shutdown_timeout` (30 seconds) is
-    logged and cut off. Then the node commits its offsets, sends its queued events and leaves the mesh.
+    logged and cut off. Then the node commits its offsets, sends its queued events and leaves the mesh. If it
+    is connected, it waits for the rest of that time until the broker has all its outboxes, also those of
+    earlier runs. It logs what remains for its next run.
 
     Pressing Ctrl-C while a plain `with` block is shutting down waits neither for that code nor for the
     broker. The node still releases the lock on its state directory.

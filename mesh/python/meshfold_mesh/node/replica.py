@@ -148,10 +148,14 @@ class ReplicaProcess:
         A large backlog takes several visits. Between them, a process that has claimed the folder can start.
         """
         async with self._run_node(name, context, stays=False) as (session, _):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(VISIT_S):
-                    await session.store.wait_for_recovered_outboxes()
-                on_sent()
+            try:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(VISIT_S):
+                        await session.store.wait_for_recovered_outboxes()
+                    on_sent()
+            finally:
+                # Otherwise closing would wait for the rest.
+                session.me.shutdown.begin(0.0)
 
 
 def _check_member(name: str) -> None:

@@ -181,6 +181,8 @@ class Session:
             exceptions=diagnostics.exceptions,
             on_failure=partial(self._on_failure, fail),
         )
+        self._has_closed = asyncio.Event()
+        self.scope.defer(self._has_closed.set)
         self.scope.defer(log_unawaited_errors)
         self.scope.defer(lambda: asyncio.to_thread(diagnostics.recorder.close))
         stages = self._stages = _Stages(*map(self.scope.child, _Stages._fields))
@@ -733,9 +735,10 @@ class Session:
         self.is_usable = False
 
     async def close(self) -> None:
-        """Let the application code finish. Then flush the bridges, send the final heartbeat and stop.
+        """Let the application code finish. Then send the outboxes and the final heartbeat, and stop.
 
-        Idempotent. Cancelling it cuts off the application code. It raises the errors of `Scope.close`.
+        Idempotent. Cancelling it cuts off the application code, and ends the wait for the outboxes. It raises
+        the errors of `Scope.close`.
         """
         shutdown = self.me.shutdown
         shutdown.begin()
@@ -744,6 +747,9 @@ class Session:
             self._dead_letters.check()
             observers = shutdown.finish(_running_observers(self.me.graph))
             await all_of([self.consumer_runtime.close_early(), shutdown.wait_until_idle(), observers])
+            # `Scope.close` would not pass a cancellation on until the outboxes are sent.
+            self.scope.close_soon()
+            await self._has_closed.wait()
         except asyncio.CancelledError:
             shutdown.begin(0.0)
             raise

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import takewhile
 from typing import Any, Final, Protocol
@@ -119,6 +120,8 @@ class LocalRows:
         self.written = 0
         self.sent = 0
         self.confirmed = 0
+        #: `Outbox.unsent` of its last writer
+        self.unsent = 0
         #: the events of its rows, once a writer has opened it, and those of all rows that were evicted
         self.events = 0
         self.evicted_events = 0
@@ -365,6 +368,19 @@ class LocalOutboxes:
             with contextlib.suppress(MeshfoldError):
                 rows.tombstone = (await self._last_purge(rows.address)).tombstone
                 self._checked.add(rows)
+
+    def is_sent(self, name: str) -> bool:
+        """Return whether the broker has acknowledged all rows of an outbox that is loaded."""
+        rows = self._by_name[name]
+        return rows.sent >= rows.written
+
+    def unsent(self) -> Counter[Address]:
+        """Return the batches that the broker lacks, by route."""
+        batches = Counter[Address]()
+        for rows in list(self._by_name.values()):
+            if rows.unsent and not rows.is_local:
+                batches[rows.address] += rows.unsent
+        return batches
 
     def local(self, address: Address) -> list[LocalRows]:
         """Return the outboxes of a local route that consumers may read."""

@@ -263,6 +263,7 @@ class Outbox:
         if self.is_open:
             self.rows.confirmed = self.confirmed
             self.rows.sent = self.sent
+            self.rows.unsent = self.unsent
         self.on_change()
         for woken, condition in self._waiting.items():
             if not woken.done() and condition():

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import all_of, first_of
+from meshfold_core.concurrency.tasks import all_of, first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route, Secrecy
@@ -42,6 +43,8 @@ from meshfold_mesh.protocol.store import Retention
 __all__ = ("OutboxRecovery",)
 
 _PREFIX: Final = "shared/"
+#: Stands for the list of all outboxes.
+_ALL: Final = ""
 #: Seconds before an outbox that was taken back is opened. Most consumers are closed because their node ends.
 TAKE_BACK_S: Final = 1.0
 
@@ -87,6 +90,11 @@ class OutboxRecovery:
         self._shared: dict[str, _SavedRoute] = {}
         self._kept: dict[str, Scope] = {}
         self._unconfirmed: set[str] = set()
+        #: by the name of the outbox: the current writer, and what ends the delay of one that was taken back
+        self._writers: dict[str, RouteWriter] = {}
+        self._delays: dict[str, asyncio.Event] = {}
+        #: the outboxes that could not be read from the disk, or `_ALL`
+        self._unreadable: set[str] = set()
         self._reporters: set[ProgressReporter] = set()
         #: the local routes by tag, as they were last declared
         self._local: dict[bytes, _SavedRoute] = {}
@@ -97,8 +105,18 @@ class OutboxRecovery:
         """Keep the events of all recorded routes in the store until they expire."""
         self._log.outboxes.is_loading = True
         self._scope.retrying(
-            "earlier outboxes", self._load, problem="the outboxes of earlier runs cannot be loaded yet"
+            "earlier outboxes",
+            partial(self._attempt, _ALL, self._load),
+            problem="the outboxes of earlier runs cannot be loaded yet",
         )
+
+    async def _attempt(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
+        self._unreadable.discard(name)
+        try:
+            await step()
+        except (MeshfoldError, OSError):
+            self._unreadable.add(name)
+            raise
 
     async def stop(self) -> None:
         """Write the last report of each route that this run has not shared."""
@@ -121,23 +139,30 @@ class OutboxRecovery:
                 self._local.setdefault(Address.parse(saved_route.address).tag, saved_route)
         for saved_route in routes:
             if saved_route.name not in self._shared and saved_route.name not in self._kept:
-                self._start_maintaining(saved_route, 0.0)
+                self._start_maintaining(saved_route)
         outboxes.finish_loading()
 
-    def _start_maintaining(self, saved_route: _SavedRoute, after_s: float) -> None:
-        scope = self._kept[saved_route.name] = self._scope.child(saved_route.name)
-        self._unconfirmed.add(saved_route.name)
-        scope.defer(partial(self._unconfirmed.discard, saved_route.name))
-        scope.retrying("outbox", partial(self._maintain, scope, saved_route, after_s))
+    def _start_maintaining(self, saved_route: _SavedRoute) -> None:
+        name = saved_route.name
+        scope = self._kept[name] = self._scope.child(name)
+        self._unconfirmed.add(name)
+        scope.defer(partial(self._forget, name))
+        scope.retrying("outbox", partial(self._attempt, name, partial(self._maintain, scope, saved_route)))
 
-    async def _maintain(self, scope: Scope, saved_route: _SavedRoute, after_s: float) -> None:
+    def _forget(self, name: str) -> None:
+        self._unconfirmed.discard(name)
+        self._unreadable.discard(name)
+        self._writers.pop(name, None)
+        self._delays.pop(name, None)
+
+    async def _maintain(self, scope: Scope, saved_route: _SavedRoute) -> None:
         """Maintain the outbox of an earlier run.
 
         A writer declares its route, which the program may no longer use, so one runs only while the store is
         missing rows.
         """
-        if after_s:
-            await asyncio.sleep(after_s)
+        if (delay := self._delays.get(saved_route.name)) is not None:
+            await wait_for_event(delay, TAKE_BACK_S)
         if not saved_route.output:
             async with scope.child("reporting") as reporting:
                 await self._report_progress(reporting, self._writer(reporting, saved_route))
@@ -217,7 +242,7 @@ class OutboxRecovery:
 
     def _writer(self, scope: Scope, saved_route: _SavedRoute) -> RouteWriter:
         options = ShareOptions(saved_route.delivery, saved_route.retention, saved_route.outbox_bytes, None)
-        return RouteWriter(
+        writer = self._writers[saved_route.name] = RouteWriter(
             me=self._me,
             scope=scope,
             log=self._log,
@@ -228,6 +253,7 @@ class OutboxRecovery:
             key=saved_route.name,
             send_early=False,
         )
+        return writer
 
     async def hand_over(self, route: Route[Any], options: ShareOptions, name: str) -> None:
         """Leave an outbox to a writer that opens it next.
@@ -258,7 +284,8 @@ class OutboxRecovery:
     def take_back(self, name: str) -> None:
         """Send the rest of an outbox whose writer has ended. Do nothing if it was not handed over."""
         if (saved_route := self._shared.pop(name, None)) is not None and not self._scope.closing:
-            self._start_maintaining(saved_route, TAKE_BACK_S)
+            self._delays[name] = asyncio.Event()
+            self._start_maintaining(saved_route)
 
     async def _save(self, saved_route: _SavedRoute) -> None:
         store = self._committer.store
@@ -275,5 +302,24 @@ class OutboxRecovery:
             await store.write((), {key: value})
 
     async def wait_until_sent(self) -> None:
+        """Wait until the outboxes are open, and the broker has the rows of those that can be sent now."""
+        outboxes = self._log.outboxes
+        await poll_until(lambda: not outboxes.is_loading or _ALL in self._unreadable)
+        complete = {name for name in self._delays if outboxes.is_sent(name)}
+        for name in self._delays.keys() - complete:
+            self._delays[name].set()
+        await poll_until(lambda: not any(map(self._is_sending, self._unconfirmed - complete)))
+
+    def _is_sending(self, name: str) -> bool:
+        if name in self._unreadable:
+            return False
+        writer = self._writers.get(name)
+        if writer is None or not writer.outbox.is_open:
+            return True
+        # Until the sender has verified the stream, that may lack rows that count as sent.
+        is_sent = writer.sender.started and writer.outbox.sent >= writer.outbox.last_at_start
+        return not is_sent and writer.is_worth_waiting_for
+
+    async def wait_until_confirmed(self) -> None:
         """Wait until the broker has all events that `start` has found, and the voters have confirmed that."""
         await poll_until(lambda: not self._log.outboxes.is_loading and not self._unconfirmed)

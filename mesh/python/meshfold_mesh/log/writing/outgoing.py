@@ -46,7 +46,8 @@ __all__ = ("DurablePublisher",)
 
 #: Maximum number of batches that are encrypted for one transaction.
 STAGED_MAX: Final = 8
-#: Seconds that closing waits for the broker. The rest is sent when the route is shared again.
+#: Seconds that closing waits for a connected broker. The rest is sent when the route is shared again, or when
+#: the node closes.
 CLOSE_S: Final = 3.0
 #: The timeout with a temporary folder, where the rest would be lost.
 TEMPORARY_CLOSE_S: Final = 10.0
@@ -365,6 +366,19 @@ class DurablePublisher(Publisher):
         await poll_until(partial(self.has_staged, self.expedite()))
         await self.writer.wait_until_written()
 
+    async def wait_until_sent(self) -> None:
+        """Wait until the broker has the events that were published before the call, if it can get them."""
+        outbox = self.outbox
+        seq = self.expedite()
+
+        def is_blocked() -> bool:
+            has_failed = self._state == "failed" or self._error(sending=True) is not None
+            return has_failed or not self.writer.is_worth_waiting_for
+
+        await poll_until(lambda: is_blocked() or (outbox.is_open and self.has_staged(seq)))
+        row = outbox.last_batch
+        await poll_until(lambda: is_blocked() or outbox.sent >= row)
+
     def awaits_stored(self, seq: int) -> bool:
         """Return whether a call of `reached` would return if a consumer had stored the events up
         to a number.
@@ -493,7 +507,7 @@ class DurablePublisher(Publisher):
         await self._flush_to("local", CLOSE_S)
         if self._me.context.temporary_state:
             await self._flush_temporary()
-        elif self._log.reachable and not self.route.local:
+        elif self.writer.is_worth_waiting_for:
             await self._flush_to("broker", CLOSE_S)
         await self.reporter.stop()
 

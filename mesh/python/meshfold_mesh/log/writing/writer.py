@@ -196,6 +196,17 @@ class RouteWriter:
         return self.sender.started and self.sender.error is None and self.sender.is_online
 
     @property
+    def is_worth_waiting_for(self) -> bool:
+        """Whether the broker can be expected to get the unsent rows soon.
+
+        A transient error counts only while the voters are silent, too.
+        """
+        policy_sync = self._log.policy_sync
+        if self.route.local or self.refusal or not policy_sync.is_online:
+            return False
+        return policy_sync.hears_voters or self.sender.error is None
+
+    @property
     def is_idle(self) -> bool:
         """Whether the broker has all rows, and would get another one at once."""
         return self.is_sending and self.outbox.sent >= self.outbox.last
