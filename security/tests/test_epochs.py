@@ -25,8 +25,17 @@ from meshfold_security import (
     Sealer,
     WrapRecord,
 )
-from meshfold_security.epochs import EPOCH_MAX, OUTSIDE, OVERLAP_MS, ROTATIONS_BYTES_MAX, ZERO, unpack_vector
+from meshfold_security.epochs import (
+    ANNOUNCED_MS_MAX,
+    EPOCH_MAX,
+    OUTSIDE,
+    OVERLAP_MS,
+    ROTATIONS_BYTES_MAX,
+    ZERO,
+    unpack_vector,
+)
 from meshfold_security.frame import Header
+from meshfold_security.identity import SKEW_MS
 from meshfold_security.key_tree import commitment
 from security.tests.hostile import VARIANTS, Row, refused_as
 from security.tests.parties import CLUSTER, NOW_MS, OTHER, SECRET, Mesh, Party
@@ -113,6 +122,22 @@ def test_an_announced_epoch_begins_when_it_says(mesh: Mesh) -> None:
     assert unpack_vector(mesh.edge.seal().whole()[80:94]) == ZERO
     mesh.clock.ms += 500
     assert unpack_vector(mesh.edge.seal().whole()[80:94]) == (0, 0, 0, 0, 1, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("begins_ms", "is_included"), [(SKEW_MS, True), (SKEW_MS + 1, False), (ANNOUNCED_MS_MAX + 1, True)]
+)
+def test_a_grant_includes_no_key_that_is_announced_for_after_its_end(
+    mesh: Mesh, begins_ms: int, is_included: bool
+) -> None:
+    """A key that is dated further ahead than any announcement is in use at once."""
+    leaving = Party(mesh, "leaving")
+    leaving.grants = [mesh.grant(leaving, Capability(READ, ">"), not_after_ms=NOW_MS)]
+    mesh.rotate((), in_ms=begins_ms)
+    mesh.tree.store.generate_members_key(1, NOW_MS + begins_ms)
+    leaving.fetch_keys()
+    assert (("d", (), (1,)) in leaving.keyring.held()) == is_included
+    assert leaving.keyring.members_for(NOW_MS + begins_ms)[0] == is_included
 
 
 def test_the_old_epoch_is_taken_during_the_overlap_and_refused_after_it(mesh: Mesh) -> None:

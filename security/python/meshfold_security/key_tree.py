@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, takewhile
 from typing import Final
 
@@ -31,9 +31,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import Action
 from meshfold_security.capability import Capability, has_wildcard, pattern_covers
-from meshfold_security.epochs import DEPTH, OUTSIDE, Epochs, Vector
+from meshfold_security.epochs import ANNOUNCED_MS_MAX, DEPTH, OUTSIDE, Epochs, Vector
 from meshfold_security.grant import Grant
-from meshfold_security.identity import Identity
+from meshfold_security.identity import SKEW_MS, Identity
 from meshfold_security.key_store import CLASSES, KeyStore
 from meshfold_security.keys import NodeKeys
 
@@ -44,6 +44,8 @@ __all__ = (
     "commitment",
     "derive",
     "encode_path",
+    "packet_stamp",
+    "split_packets",
     "unwrap",
     "wrap",
 )
@@ -86,6 +88,21 @@ def unwrap(box: bytes, privates: Iterable[X25519PrivateKey], info: bytes, what: 
         with contextlib.suppress(InvalidTag, ValueError):
             return _suite().decrypt(box, private, info=info)
     raise FrameRejected("unwrap", f"{what} cannot be decrypted with this node's keys")
+
+
+def packet_stamp(packet: bytes) -> int:
+    """Return the timestamp of a key packet, by the voter's hybrid clock."""
+    return int.from_bytes(packet[16:24], "big")
+
+
+def split_packets(data: bytes) -> list[bytes]:
+    """Split key packets that follow each other. They are not verified."""
+    packets: list[bytes] = []
+    while data:
+        size_bytes = 28 + int.from_bytes(data[24:28], "big") + 64
+        packets.append(data[:size_bytes])
+        data = data[size_bytes:]
+    return packets
 
 
 def encode_path(tokens: Sequence[str]) -> bytes:
@@ -158,6 +175,14 @@ def _fitting(named: Sequence[str]) -> list[str]:
     return list(named[len(named) - count :])
 
 
+def _begins_after(from_ms: int, end_ms: int, now_ms: int) -> bool:
+    """Return whether an announced key begins only after a grant has ended, so that it does not include it.
+
+    A key that is dated too far ahead is in use already: see `Epochs.begun_by`.
+    """
+    return max(now_ms, end_ms + SKEW_MS) < from_ms <= now_ms + ANNOUNCED_MS_MAX
+
+
 class KeyTree:
     """Derives keys from the root keys in a store, and creates key packets.
 
@@ -199,30 +224,53 @@ class KeyTree:
             for key_class in CLASSES
         )
 
-    def entries(
-        self, grants: Iterable[Grant], epochs: Epochs, now_ms: int, named: Sequence[str] = ()
-    ) -> dict[Slot, bytes]:
-        """Return every key that the grants include, for the current and the announced epochs.
+    def slots(
+        self,
+        grants: Iterable[Grant],
+        epochs: Epochs,
+        now_ms: int,
+        named: Sequence[str] = (),
+        since: Epochs | None = None,
+    ) -> Iterator[Slot]:
+        """Yield the keys that the grants include, for the current and the announced epochs. Some may repeat.
 
         :param named: as for `keyed_paths`. If their keys do not fit into a packet, the last ones are included
+        :param since: earlier epochs, whose keys are omitted
         """
+        named = _fitting(named)
+        ends_ms = {
+            capability: grant.not_after_ms
+            for grant in sorted(grants, key=lambda grant: grant.not_after_ms)
+            for capability in grant.capabilities
+        }
+        for capability, end_ms in ends_ms.items():
+            for path, from_ms, vector in self._epochs_of(capability, named, epochs):
+                is_announced = from_ms > now_ms and not _begins_after(from_ms, end_ms, now_ms)
+                is_known = since is not None and any(vector == known for _, known in since.timeline(path))
+                if (is_announced or vector == epochs.vector(path, now_ms)) and not is_known:
+                    yield from ((key_class, path, vector) for key_class in key_classes(capability.actions))
+
+    @staticmethod
+    def _epochs_of(
+        capability: Capability, named: Sequence[str], epochs: Epochs
+    ) -> Iterator[tuple[tuple[str, ...], int, Vector]]:
+        """Yield the path, the beginning in ms and the vector of each epoch that a capability covers."""
+        for path in keyed_paths(capability, named):
+            if not (len(path) == DEPTH and epochs.outside(path)):
+                yield from ((path, from_ms, vector) for from_ms, vector in epochs.timeline(path))
+        # The keys of shreddable routes cannot be derived from other keys.
+        for rotation in epochs.rotations:
+            if rotation.shreddable and pattern_covers(capability.pattern, ".".join(rotation.path)):
+                yield rotation.path, rotation.activate_ms, rotation.vector
+
+    def _keys_of(self, slots: Iterable[Slot]) -> dict[Slot, bytes]:
+        """Return the keys, except for those that were shredded."""
         keys: dict[Slot, bytes] = {}
         derived: dict[Slot, bytes] = {}
-        named = _fitting(named)
-        for capability in dict.fromkeys(capability for grant in grants for capability in grant.capabilities):
-            if not capability.actions & KEYED:
-                continue
-            classes = key_classes(capability.actions)
-            for path in keyed_paths(capability, named):
-                if len(path) == DEPTH and epochs.outside(path):
-                    continue
-                current = epochs.vector(path, now_ms)
-                for from_ms, vector in epochs.timeline(path):
-                    if vector == current or from_ms > now_ms:
-                        for key_class in classes:
-                            slot = key_class, path, vector
-                            keys[slot] = self._derive_once(slot, derived)
-            self._outside_entries(keys, capability.pattern, classes, epochs, now_ms)
+        for slot in slots:
+            key = self.route_key(*slot) if slot[2][0] == OUTSIDE else self._derive_once(slot, derived)
+            if key is not None:
+                keys[slot] = key
         return keys
 
     def _derive_once(self, slot: Slot, derived: dict[Slot, bytes]) -> bytes:
@@ -245,21 +293,6 @@ class KeyTree:
         is_kept = self.store.holds_outside(key_class, tokens, vector[-1])
         return self.store.outside(key_class, tokens, vector[-1]) if is_kept else None
 
-    def _outside_entries(
-        self, keys: dict[Slot, bytes], pattern: str, classes: set[str], epochs: Epochs, now_ms: int
-    ) -> None:
-        """Add the keys of shreddable routes that match a pattern. They cannot be derived from other keys."""
-        for rotation in epochs.rotations:
-            if not rotation.shreddable or not pattern_covers(pattern, ".".join(rotation.path)):
-                continue
-            if rotation.vector != epochs.vector(rotation.path, now_ms) and rotation.activate_ms <= now_ms:
-                continue
-            for key_class in classes:
-                if self.store.holds_outside(key_class, rotation.path, rotation.epoch):
-                    keys[key_class, rotation.path, rotation.vector] = self.store.outside(
-                        key_class, rotation.path, rotation.epoch
-                    )
-
     def packet(
         self,
         keys: NodeKeys,
@@ -270,8 +303,9 @@ class KeyTree:
         hlc: int,
         epochs: Epochs | None = None,
         named: Sequence[str] = (),
+        since: Epochs | None = None,
     ) -> bytes:
-        """Create a key packet with the keys that the grants include, and the members' keys.
+        """Create a key packet with the keys that `slots` yields, and the members' keys.
 
         It is encrypted for `grantee` and signed by the voter. The layout, with sizes in bytes:
 
@@ -279,8 +313,13 @@ class KeyTree:
         box: n_members 1 | n x (epoch 2 | activate_ms 8 | key 32)
              | n 2 | n x (class 1 | n_tokens 1 | path | epochs u16 x (n_tokens + 1) | kc 32 | key 32)
         """
-        by_slot = self.entries(grants, epochs or Epochs(), hlc >> 16, named)
-        members = self.store.members()
+        grants = list(grants)
+        now_ms = hlc >> 16
+        by_slot = self._keys_of(self.slots(grants, epochs or Epochs(), now_ms, named, since))
+        end_ms = max((grant.not_after_ms for grant in grants), default=now_ms)
+        members = list(self.store.members())
+        # A packet needs at least one.
+        members[1:] = [known for known in members[1:] if not _begins_after(known[1], end_ms, now_ms)]
         body = bytes([len(members)])
         for epoch, activate_ms, key in members:
             body += struct.pack(">HQ", epoch, activate_ms) + key

@@ -26,7 +26,7 @@ from meshfold_security.epochs import ANNOUNCED_MS_MAX, DEPTH, OUTSIDE, OVERLAP_M
 from meshfold_security.fork import ForkGuarded
 from meshfold_security.identity import Identity
 from meshfold_security.key_store import CLASSES
-from meshfold_security.key_tree import PACKET_DOMAIN, Slot, commitment, derive, unwrap
+from meshfold_security.key_tree import PACKET_DOMAIN, Slot, commitment, derive, packet_stamp, unwrap
 from meshfold_security.keys import NodeKeys, verify
 
 __all__ = ("Keyring",)
@@ -132,7 +132,7 @@ class Keyring(ForkGuarded):
             raise FrameRejected("unwrap", "the key packet is for another node")
         info = PACKET_DOMAIN + self._identity.cluster + packet[:24]
         members, slots = _read_body(unwrap(box, self._keys.wrap_privates, info, "the key packet"))
-        at_ms = int.from_bytes(packet[16:24], "big") >> 16
+        at_ms = packet_stamp(packet) >> 16
         self._check(slots)
         known = {member_key[0]: member_key for member_key in self._members}
         for epoch, activate_ms, key in members:

@@ -1,17 +1,21 @@
 """The grace period: how long routes keep working without a voter, even if their nodes restart.
 
-A node keeps its last key packet in the file `keys`, still encrypted for its wrapping key, together with the
-time at which a voter last confirmed the policy: wall clock in ms 8 | key packet
+A node keeps its last complete key packet in the file `keys`, still encrypted for its wrapping key, together
+with the time at which a voter last confirmed the policy: wall clock in ms 8 | key packet
+
+The later packets, which have only the keys that have changed, follow each other in the file `key-updates`.
 """
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final
 
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_security import CLOCK_MS_MAX, Keyring, PolicyTracker
+from meshfold_security.key_tree import packet_stamp, split_packets
 from meshfold_security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
 
 __all__ = ("SavedKeys", "check_grace")
@@ -19,6 +23,8 @@ __all__ = ("SavedKeys", "check_grace")
 #: How often the time is saved during one grace period. After a crash, the period ends up to one interval
 #: early. Each save costs ext4 about nine blocks, which matters for the flash storage of a small sensor.
 SAVES: Final = 12
+#: The later packets that are saved. At half of that, the node requests a complete one.
+UPDATES_MAX: Final = 64
 
 
 def check_grace(seconds: float) -> int:
@@ -34,7 +40,7 @@ def check_grace(seconds: float) -> int:
 
 
 class SavedKeys:
-    """The file `keys` of one node."""
+    """The files `keys` and `key-updates` of one node."""
 
     def __init__(
         self, me: ThisNode, known_voters: KnownVoters, policy: PolicyTracker, keyring: Keyring
@@ -46,13 +52,38 @@ class SavedKeys:
         self._files = me.store.restart_state
         self._path = self._files.folder / "keys"
         self._packet = b""
+        self._updates_path = self._files.folder / "key-updates"
+        self._updates: list[bytes] = []
         #: when the file was written last, by the monotonic clock
         self._saved_ms = 0
 
+    def load_updates(self) -> None:
+        """Read the updates of earlier runs, so that newer packets replace them. Blocks."""
+        with contextlib.suppress(OSError):
+            self._updates = split_packets(self._updates_path.read_bytes())
+
     def keep(self, packet: bytes) -> None:
-        """Save a newer packet in the background."""
+        """Save a newer packet with all keys in the background."""
         self._packet = packet
         self.save()
+        # An update can overtake the response to a query.
+        self._save_updates(
+            [update for update in self._updates if packet_stamp(update) > packet_stamp(packet)]
+        )
+
+    def keep_update(self, packet: bytes) -> None:
+        """Save a packet with the keys that have changed in the background."""
+        self._save_updates([*self._updates, packet][-UPDATES_MAX:])
+
+    @property
+    def has_many_updates(self) -> bool:
+        """Whether a packet with all keys should replace the updates."""
+        return len(self._updates) >= UPDATES_MAX // 2
+
+    def _save_updates(self, updates: list[bytes]) -> None:
+        if updates != self._updates and self._files.writer is not None:
+            self._files.writer.put(self._updates_path, b"".join(updates))
+        self._updates = updates
 
     def confirmed(self) -> None:
         """Record that a voter confirmed the policy."""
@@ -70,8 +101,9 @@ class SavedKeys:
             )
 
     def erase(self) -> None:
-        """Delete the packet, because this node may no longer use it."""
+        """Delete the packets, because this node may no longer use them."""
         self._packet = b""
+        self._save_updates([])
         if self._files.writer is not None:
             self._files.writer.put(self._path, b"")
 
@@ -91,5 +123,9 @@ class SavedKeys:
         except (OSError, FrameRejected):
             return False
         self._packet = raw[8:]
+        for update in self._updates:
+            # Like a lost packet, one that cannot be used is requested when its keys are needed.
+            with contextlib.suppress(FrameRejected):
+                self._keyring.install(update, self._known_voters.by_tag)
         policy.resume(self._me.clock.mono_ms() - max(0, age_ms))
         return True

@@ -146,6 +146,7 @@ class PolicySync:
             wrap = state.wrap(keys, cluster)
         if wrap is not None and wrap.wrap_pub == keys.wrap_pub:
             self._announce_wrap(wrap.raw)
+        self.saved_keys.load_updates()
         saved = state.policy()
         if saved is not None:
             try:
@@ -218,15 +219,21 @@ class PolicySync:
             self._me.keys.drop_old_wrap()
 
     def _on_packet(self, message: Message) -> None:
+        """Take a packet with the keys that have changed."""
         try:
-            self.install(message.data)
+            self._sealing.keyring.install(message.data, self._trust.voters_by_tag)
         except FrameRejected as error:
             self._diagnostics.refusals.reject(error.reason, message.subject)
+        else:
+            self.saved_keys.keep_update(message.data)
+            if self.saved_keys.has_many_updates:
+                self.refresh_needed.set()
+            self.pending.release()
         if len(self.pending):
             self.request_keys()
 
     def install(self, packet: bytes, *, own: PolicyRecord | None = None) -> None:
-        """Install and save the keys of a packet, and retry the frames that wait for keys.
+        """Install and save a packet with all keys of this node, and retry the frames that wait for keys.
 
         :param own: the policy for which this voter created the packet. It creates one every few seconds, and
             saves only the first

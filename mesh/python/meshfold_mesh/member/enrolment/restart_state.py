@@ -7,7 +7,8 @@ start       start record of the last incarnation (SR1)
 windows     replay windows; present between a clean stop and the next start
 policy      the highest policy record this node has seen (PR1)
 voter-list  the newest voter list, and the certificates of the issuers
-keys        the last key packet, and when a voter was last heard
+keys        the last complete key packet, and when a voter was last heard
+key-updates the later key packets
 wrap        record of the newest wrapping key (WR1)
 schemas     the schemas with which it has shared live routes
 outboxes    empty; tells the next run to look for unsent events in `durable.db`

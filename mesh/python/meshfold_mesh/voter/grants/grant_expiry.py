@@ -41,8 +41,8 @@ __all__ = ("ENDED", "GrantExpiry")
 #: The prefix of the log keys that mark ended grants. It is followed by the grant's hash, and the value is the
 #: time.
 ENDED: Final = "grant-ended/"
-#: A grant is ended this long after it expires. It is still accepted for `SKEW_MS`, and its last key packet
-#: may contain an announced epoch that begins within two seconds.
+#: A grant is ended this long after it expires. It is still accepted for `SKEW_MS`, and no key packet gives it
+#: an epoch that begins later. Two further seconds allow for the leader's hybrid clock.
 DELAY_MS: Final = SKEW_MS + 2_000
 #: Its logins are revoked this long after it expires. By then they give access to nothing, and a busy holder
 #: has had time to fetch a login for its other grants, so it can reconnect immediately.

@@ -173,6 +173,7 @@ class GrantHandlers:
         await self._dormancy.mark_seen(sender)
         await self.copy_to_replica(sender)
         self._store.named_routes[sender.tag] = [parse_address(route).text for route in request.routes]
+        await self._store.wait_for_turn()
         valid = await self._valid_grants(sender)
         if not valid and not self._is_entitled(sender):
             raise self._no_grant(sender, grants, refused)
@@ -182,6 +183,7 @@ class GrantHandlers:
             sender = trust.directory.admit(renewed.identity)
         await self.record_renewable(renewed.grants)
         await self._members.record(sender)
+        await self._store.wait_for_turn()
         # A grant may have expired while the log was being written.
         valid = self._store.grants_with_keys(sender.tag)
         if not valid:
@@ -228,7 +230,9 @@ class GrantHandlers:
         if request.wrap:
             trust.directory.take_wrap(member.tag, request.wrap)
         self._dormancy.require_awake(member)
-        valid = await self._valid_grants(member)
+        await self._valid_grants(member)
+        await self._store.wait_for_turn()
+        valid = self._store.grants_with_keys(member.tag)
         if not valid or member.tag in self._opener.starts.fenced:
             raise self._no_grant(member, [], "")
         return KeyDelivery(
@@ -363,6 +367,7 @@ class GrantHandlers:
             # voter.
             self._unnotified[tag] = None
             if holder is not None and directory.alive(tag):
+                await self._store.wait_for_turn()
                 with contextlib.suppress(MeshfoldError):
                     await self._requester.ask(holder, GRANTED, NOTHING)
                     self._unnotified.pop(tag, None)

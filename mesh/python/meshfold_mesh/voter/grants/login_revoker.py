@@ -27,6 +27,7 @@ from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.account_updates import update_accounts
+from meshfold_mesh.voter.state.parsing import parse_all
 from meshfold_security import Grant, GrantStore, Identity, PolicyRecord
 from meshfold_security.policy_record import GRACE_MS_MAX
 
@@ -153,7 +154,7 @@ class LoginRevoker:
         """Record the logins that the policy revokes since the last call."""
         revoked = self._control.policy_store.record.revoked
         if revoked != self._authority.revocations_seen:
-            holders = self._holders(revoked - self._authority.revocations_seen)
+            holders = await self._holders(revoked - self._authority.revocations_seen)
             retired = [holder for holder in holders if holder.node_pub in revoked]
             until_s = {holder: int(time.time()) for holder in holders if holder.node_pub not in revoked}
             await self._record(revoked, until_s, retired)
@@ -188,13 +189,12 @@ class LoginRevoker:
             self._pushed = False
         self._spared = None
 
-    def _holders(self, fresh: frozenset[bytes]) -> list[Identity]:
+    async def _holders(self, fresh: frozenset[bytes]) -> list[Identity]:
         """Return the members that the revocations affect: by their key, a grant, or a link in its chain."""
-        noted = [Identity.parse(entry.value) for entry in self._log.state.snapshot("member/").values()]
+        noted = await parse_all(Identity.parse, self._log.state.snapshot("member/"))
         members = [self._directory.lookup(member.tag) or member for member in noted]
         concerned = {member.tag for member in members if member.node_pub in fresh}
-        for saved in self._log.state.snapshot("grant/").values():
-            grant = Grant.parse(saved.value)
+        for grant in await parse_all(Grant.parse, self._log.state.snapshot("grant/")):
             # The grants of a former issuer have copies, so their holders lose nothing.
             copied = len(grant.links) == 2 and grant.links[0].subject_pub in fresh and grant.hash not in fresh
             if not copied and any(link.hash in fresh or link.subject_pub in fresh for link in grant.links):

@@ -25,6 +25,7 @@ from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.withdrawn_routes import WithdrawnRoutes
 from meshfold_mesh.voter.policy.policy_rules import Path, lost_paths, topmost
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
+from meshfold_mesh.voter.state.parsing import parse_all
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER, RENEWABLE, logged_renewal_policy
 from meshfold_security import Capability, Grant, Identity, PolicyRecord
 from meshfold_security.identity import SKEW_MS
@@ -84,16 +85,16 @@ class RuleGrants:
     async def differences(self, rules: MeshRules) -> list[GrantDifference]:
         """Compare the grants of each member that is not retired with some rules."""
         members = await self._control.members.all()
-        revoked = self._control.policy_store.record.revoked
         held: dict[bytes, list[Grant]] = {}
-        for saved in self._log.state.snapshot(GRANTS).values():
-            grant = logged_grant(saved.value)
+        for grant in await parse_all(logged_grant, self._log.state.snapshot(GRANTS)):
             held.setdefault(grant.subject_pub, []).append(grant)
-        return [
-            self._compare(rules, member, held.get(member.node_pub, []), revoked)
-            for member in sorted(members, key=lambda member: member.name)
-            if not self._control.members.is_retired(member.node_pub)
-        ]
+        differences: list[GrantDifference] = []
+        for member in sorted(members, key=lambda member: member.name):
+            if not self._control.members.is_retired(member.node_pub):
+                revoked = self._control.policy_store.record.revoked
+                differences.append(self._compare(rules, member, held.get(member.node_pub, []), revoked))
+            await asyncio.sleep(0)
+        return differences
 
     def _compare(
         self, rules: MeshRules, member: Identity, held: Sequence[Grant], revoked: frozenset[bytes]

@@ -31,6 +31,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.invite_log import InviteLog
 from meshfold_mesh.voter.members.rollout import Rollout
+from meshfold_mesh.voter.state.credential_renewal import logged_grants
 from meshfold_security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -109,7 +110,7 @@ class MemberHandlers:
         async with self._revoking:
             if not self._control.members.is_retired(identity.node_pub):
                 family = [identity, *self._control.members.replicas_of(identity)]
-                grants = [grant for node in family for grant in await self._grants(node)]
+                grants = [grant for node in family for grant in self._grants(node)]
                 keys = [node.node_pub for node in family]
                 await store.revoke([*keys, *(grant.hash for grant in grants)], None)
         record = store.record
@@ -158,11 +159,10 @@ class MemberHandlers:
             item=which,
         )
 
-    async def _grants(self, identity: Identity) -> list[Grant]:
-        saved = (await self._control.log.snapshot("grant/")).values()
-        grants = [Grant.parse(entry.value) for entry in saved]
+    def _grants(self, identity: Identity) -> list[Grant]:
+        grants = logged_grants(self._control.log, identity.node_pub)
         revoked = self._control.policy_store.record.revoked
-        return [grant for grant in grants if grant.tag == identity.tag and grant.hash not in revoked]
+        return [grant for grant in grants if grant.hash not in revoked]
 
     def _row(self, identity: Identity) -> RecordedMember:
         trust = self._trust

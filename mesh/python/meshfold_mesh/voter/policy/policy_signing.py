@@ -233,8 +233,11 @@ class PolicySigning:
         state = self._log.state
         if (proposed.cluster, proposed.voters) != (self._me.context.cluster, voters_hash(self._trust.voters)):
             raise FrameRejected("member", "a record of another set of voters")
-        now_ms = self._me.clock.now_ms()
-        ended = ended_revocations(known, now_ms, state.snapshot("grant/"), state.snapshot("member/"))
+        ended = frozenset[bytes]()
+        # This parses the records of all members, so it is done only for a record that drops revocations.
+        if not known.revoked <= proposed.revoked:
+            now_ms = self._me.clock.now_ms()
+            ended = ended_revocations(known, now_ms, state.snapshot("grant/"), state.snapshot("member/"))
         if known.log_index and not follows(known, proposed, ended):
             raise FrameRejected("policy", "a record that undoes an earlier change")
 

@@ -2,13 +2,15 @@
 
 A change proceeds in this order: the record is signed and logged, the nodes that are entitled to new keys
 receive a key packet, and then the record is published. The same node publishes both, so the packets arrive
-first.
+first. A packet takes milliseconds, so only one is created in each turn of the event loop. Otherwise Raft and
+all leases would wait for a time that grows with the mesh.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -51,17 +53,21 @@ from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS_PREFIX
 from meshfold_mesh.voter.policy.shared_keys import SharedKeys
 from meshfold_mesh.voter.state.credential_renewal import GRANTS
 from meshfold_mesh.voter.state.member_registry import RETIRED
+from meshfold_mesh.voter.state.parsing import parse_all
 from meshfold_security import Epochs, Grant, Identity, KeyRotation, KeyTree, PolicyRecord, Sealer, voters_hash
 from meshfold_security.codec import Reader
 from meshfold_security.epochs import DEPTH, OUTSIDE
 from meshfold_security.identity import utc
-from meshfold_security.key_tree import keyed_paths
 from meshfold_security.secrecy_rules import ANY_SECRECY
 
 __all__ = ("PolicyStore",)
 
 #: A planned rotation begins this long after it is announced, so that the key packets arrive before it.
 LEAD_MS: Final = 500
+#: Keys that all members need begin later by this much for each member, up to a limit that leaves a margin
+#: below `ANNOUNCED_MS_MAX`. A member whose packet is late requests its keys.
+PACKET_MS: Final = 10
+LEAD_MS_MAX: Final = 8_000
 #: The seconds for which a silent node still receives key packets, because that node or this voter may only be
 #: slow.
 SILENT_S: Final = 60.0
@@ -127,6 +133,9 @@ class PolicyStore:
         self._signing = signing
         self._changing = asyncio.Lock()
         self._leading = asyncio.Lock()
+        #: See `wait_for_turn`. It is also held from the creation of a members' key until its revocations are
+        #: in force, so that the members that they exclude never receive it.
+        self._serving = asyncio.Lock()
         self._declaring = FairSemaphore(1)
         #: held from the decision that keys are too old until they are rotated, so that two causes trigger
         #: only one rotation
@@ -147,7 +156,7 @@ class PolicyStore:
         self._past: list[KeyRotation] = []
         #: by tag: the addresses that each member has last named in a query for keys
         self.named_routes: dict[bytes, list[str]] = {}
-        #: key packets made since the start
+        #: key packets that were sent for changes of the record since the start
         self.packets = 0
 
     async def restore_lost_record(self) -> None:
@@ -331,9 +340,21 @@ class PolicyStore:
         logged = self._log.state.values
         return [grant for grant in self._trust.book.grants_of(tag) if GRANTS + grant.hash.hex() in logged]
 
-    def packet_for(self, grantee: Identity, grants: Iterable[Grant]) -> bytes:
-        """Create a key packet with the keys that the grants give access to."""
-        self.packets += 1
+    async def wait_for_turn(self) -> None:
+        """Wait for a turn of the event loop in which no other member is served.
+
+        Call it before work that many members can need at once. The turn ends at the next `await`.
+        """
+        async with self._serving:
+            await asyncio.sleep(0)
+
+    def packet_for(self, grantee: Identity, grants: Iterable[Grant], since: Epochs | None = None) -> bytes:
+        """Create a key packet with the keys that the grants give access to.
+
+        For another node, call it in a turn of `wait_for_turn`, with the grants that are valid in that turn.
+
+        :param since: earlier epochs, whose keys are omitted
+        """
         return self.tree.packet(
             self._me.keys,
             self._me.identity,
@@ -342,6 +363,7 @@ class PolicyStore:
             hlc=self._me.clock.stamp(),
             epochs=self.record.epochs,
             named=self.named_routes.get(grantee.tag, ()),
+            since=since,
         )
 
     def _raised(self, epochs: Epochs, paths: Iterable[Path], policy_epoch: int, activate_ms: int) -> Epochs:
@@ -388,22 +410,29 @@ class PolicyStore:
         """
         return self._me.clock.stamp() >> 16
 
-    async def rotate(self, *paths: Path, lead_ms: int = LEAD_MS, members: bool = False) -> PolicyRecord:
+    def _lead_for_all_ms(self) -> int:
+        """Return the time in which every member can receive a key packet."""
+        return min(LEAD_MS + PACKET_MS * len(self._trust.directory.tags()), LEAD_MS_MAX)
+
+    async def rotate(self, *paths: Path, lead_ms: int | None = None, members: bool = False) -> PolicyRecord:
         """Rotate key tree nodes in one change of the record, and distribute their new keys.
 
+        :param lead_ms: when they begin; by default, once their packets have arrived
         :param members: whether the members' key is replaced, too
         """
-        if members:
-            await self._draw_members()
-        at_ms = self._stamped_ms() + lead_ms
+        if lead_ms is None:
+            lead_ms = self._lead_for_all_ms() if () in paths else LEAD_MS
+        since = self.record.epochs
+        async with self._replacing_members_key(members):
+            at_ms = self._stamped_ms() + lead_ms
 
-        def rotation(record: PolicyRecord) -> PolicyRecord:
-            return replace(record, epochs=self._raised(record.epochs, paths, record.policy_epoch, at_ms))
+            def rotation(record: PolicyRecord) -> PolicyRecord:
+                return replace(record, epochs=self._raised(record.epochs, paths, record.policy_epoch, at_ms))
 
-        record = await self.change(rotation)
+            record = await self.change(rotation)
         for path in paths:
             self.plan.rotated(path, self._me.clock.mono_ms())
-        await self._announce(list(paths), members=members)
+        await self._announce(since, members=members)
         return record
 
     async def root_age_ms(self) -> int:
@@ -416,17 +445,22 @@ class PolicyStore:
             await self._log.compare_and_set(FIRST_EPOCH_KEY, str(now_ms).encode(), 0)
         return now_ms - int(self._log.state.values[FIRST_EPOCH_KEY].value)
 
-    async def _draw_members(self) -> int:
-        """Generate the next members' key, and return when it begins.
+    @contextlib.asynccontextmanager
+    async def _replacing_members_key(self, is_due: bool) -> AsyncGenerator[None]:
+        """If it is due, generate the next members' key, and let no node have keys until the block ends.
 
         The voters that sign the next record fetch it.
         """
-        # Not during a change, which would list the key in the log before a majority has it.
-        async with self._changing:
-            store = self.tree.store
-            at_ms = self._stamped_ms() + LEAD_MS
-            await asyncio.to_thread(store.generate_members_key, store.members()[-1][0] + 1, at_ms)
-        return at_ms
+        if not is_due:
+            yield
+            return
+        async with self._serving:
+            # Not during a change, which would list the key in the log before a majority has it.
+            async with self._changing:
+                store = self.tree.store
+                at_ms = self._stamped_ms() + self._lead_for_all_ms()
+                await asyncio.to_thread(store.generate_members_key, store.members()[-1][0] + 1, at_ms)
+            yield
 
     async def rotate_all(self, revoked: frozenset[bytes] = frozenset()) -> None:
         """Replace every key, because a node that knows them all is no longer a voter.
@@ -434,9 +468,7 @@ class PolicyStore:
         Also revoke these public keys.
         """
         await self.lead()
-        at_ms = await self._draw_members()
-        async with self._changing:
-            enrol_key_id = await asyncio.to_thread(self.tree.store.generate_enrol_key)
+        since = self.record.epochs
 
         def rotation(record: PolicyRecord) -> PolicyRecord:
             paths = [(), *shreddable_below(record.epochs, [()])]
@@ -444,9 +476,13 @@ class PolicyStore:
             epochs = self._raised(record.epochs, paths, epoch, at_ms)
             return replace(record, policy_epoch=epoch, revoked=record.revoked | revoked, epochs=epochs)
 
-        await self.change(rotation)
+        async with self._replacing_members_key(is_due=True):
+            at_ms = self.tree.store.members()[-1][1]
+            async with self._changing:
+                enrol_key_id = await asyncio.to_thread(self.tree.store.generate_enrol_key)
+            await self.change(rotation)
         await self._log.put(CURRENT_KEY, b"%d" % enrol_key_id)
-        await self._announce([()], members=True)
+        await self._announce(since, members=True)
 
     async def revoke(self, items: Iterable[bytes], grant: Grant | None) -> PolicyRecord:
         """Revoke grants or keys.
@@ -477,10 +513,10 @@ class PolicyStore:
             epochs = self._raised(record.epochs, everything, epoch, self._me.clock.now_ms())
             return replace(record, policy_epoch=epoch, revoked=record.revoked.union(gone), epochs=epochs)
 
-        if members:
-            await self._draw_members()
-        record = await self.change(revoked)
-        await self._announce(paths, members=members)
+        since = self.record.epochs
+        async with self._replacing_members_key(members):
+            record = await self.change(revoked)
+        await self._announce(since, members=members)
         return record
 
     async def prune(self, now_ms: int) -> bool:
@@ -488,12 +524,14 @@ class PolicyStore:
         await self.lead()
         grants = await self._log.snapshot("grant/")
         members = await self._log.snapshot("member/")
-        ended = ended_revocations(self.record, now_ms, grants, members)
+        ended = await asyncio.to_thread(ended_revocations, self.record, now_ms, grants, members)
         if not ended:
             return False
         # Otherwise a retired node could come back by proving its key.
-        keys = {Identity.parse(saved.value).node_pub for saved in members.values()}
-        keys.update(link.subject_pub for saved in grants.values() for link in Grant.parse(saved.value).links)
+        keys = {member.node_pub for member in await parse_all(Identity.parse, members)}
+        keys.update(
+            link.subject_pub for grant in await parse_all(Grant.parse, grants) for link in grant.links
+        )
         for node_pub in sorted(ended & keys):
             await self._log.put(RETIRED + node_pub.hex(), b"")
         await self.change(
@@ -519,12 +557,13 @@ class PolicyStore:
             rotation = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
             return replace(record, epochs=record.epochs.with_rotation(rotation, now_ms))
 
+        since = self.record.epochs
         # Otherwise concurrent requests would all pass the check, and queue up in front of a revocation.
         async with self._declaring.slot(member_of(unescape_token(address.owner))):
             if not self.record.epochs.outside(address.tokens):
                 self._check_declared(address)
             record = await self.change(declared)
-        await self._announce([address.tokens], members=False)
+        await self._announce(since, members=False)
         return record
 
     def listed(self) -> list[KeyRotation]:
@@ -604,46 +643,51 @@ class PolicyStore:
         await self.publish()
         return record
 
-    async def _announce(self, paths: list[Path], *, members: bool) -> None:
-        """Send key packets to the nodes that are entitled to new keys, then publish the record.
+    async def _announce(self, since: Epochs, *, members: bool) -> None:
+        """Send each node the keys that it is entitled to and that are new, then publish the record.
 
+        :param since: the epochs before the change
         :param members: whether every member needs a packet
         """
-        trust = self._trust
-        for tag in trust.directory.tags():
-            grantee = trust.directory.lookup(tag)
-            grants = self.grants_with_keys(tag)
-            if grantee is None or not grants or trust.directory.gone(tag, SILENT_S):
-                continue
-            if members or self._concerned(tag, grants, paths):
-                await self._send_packet(grantee, grants)
+        # The first members can use their keys before the last ones have them.
+        self._install_own_keys()
+        for tag in list(self._trust.directory.tags()):
+            await self.wait_for_turn()
+            status = self._log.status()
+            if status.leader != status.node:
+                # The next leader may have revoked grants, and given this voter the members' key for that.
+                # It publishes the record, and the remaining nodes then request their keys.
+                return
+            await self._send_packet(tag, since, members=members)
         await self.publish()
 
-    async def _send_packet(self, grantee: Identity, grants: list[Grant]) -> None:
-        """Send a key packet. A failure affects only its node, which requests its keys and gets the error."""
+    async def _send_packet(self, tag: bytes, since: Epochs, *, members: bool) -> None:
+        """Send a key packet, unless the node derives the new keys from one above them, or has no use for any.
+
+        A failure affects only its node, which requests its keys and gets the error.
+        """
+        directory = self._trust.directory
+        grantee = directory.lookup(tag)
+        grants = self.grants_with_keys(tag)
+        if grantee is None or not grants or directory.gone(tag, SILENT_S):
+            return
+        named = self.named_routes.get(tag, ())
+        if not members and not any(
+            self.tree.slots(grants, self.record.epochs, self._stamped_ms(), named, since)
+        ):
+            return
         try:
-            packet = self.packet_for(grantee, grants)
-            await self._connection.transport.publish(self._connection.subjects.node("k", grantee.tag), packet)
+            packet = self.packet_for(grantee, grants, since)
+            await self._connection.transport.publish(self._connection.subjects.node("k", tag), packet)
+            self.packets += 1
         except (FrameRejected, KeyMissing, TooLarge) as error:
             _log.warning("%s gets no key packet: %s", grantee.name, error)
 
-    def _concerned(self, tag: bytes, grants: list[Grant], paths: list[Path]) -> bool:
-        """Whether the holder of these grants needs a packet.
-
-        A node with the key of an ancestor derives the new keys itself.
-        """
-        held = [
-            path
-            for grant in grants
-            for capability in grant.capabilities
-            for path in keyed_paths(capability, self.named_routes.get(tag, ()))
-        ]
-        for path in paths:
-            outside = len(path) == DEPTH and self.record.epochs.outside(path)
-            for own in held:
-                if own[: len(path)] == path or (outside and path[: len(own)] == own):
-                    return True
-        return bool(shreddable_below(self.record.epochs, paths))
+    def _install_own_keys(self) -> None:
+        me = self._me
+        if me.grants:
+            own = self._trust.book.grants_of(me.identity.tag)
+            self._policy_sync.install(self.packet_for(me.identity, own), own=self.record)
 
     async def publish(self) -> None:
         """Publish the record after each change, and confirm it regularly. This node applies it first."""
@@ -652,9 +696,7 @@ class PolicyStore:
             return
         me = self._me
         raw = self.record.encode()
-        if me.grants:
-            own = self._trust.book.grants_of(me.identity.tag)
-            self._policy_sync.install(self.packet_for(me.identity, own), own=self.record)
+        self._install_own_keys()
         self._policy_sync.take(raw, fresh=True)
         is_new = raw != self._first_sent[0]
         is_known = not is_new and me.clock.mono_ms() - self._first_sent[1] > REPEAT_MS

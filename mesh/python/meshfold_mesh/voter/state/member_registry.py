@@ -14,6 +14,7 @@ from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.voter.state.parsing import parse_all
 from meshfold_security import Identity, tag_of
 
 __all__ = (
@@ -70,7 +71,7 @@ class MemberRegistry:
 
         :raises NotLeader, NoQuorum: if this voter cannot prove that it leads
         """
-        return [Identity.parse(saved.value) for saved in (await self._log.snapshot(PREFIX)).values()]
+        return await parse_all(Identity.parse, await self._log.snapshot(PREFIX))
 
     def by_name(self, name: str) -> Identity | None:
         """The member that has a name, as far as this voter has applied the log."""
