@@ -23,6 +23,7 @@ from meshfold_actors.spec import (
     NetworkTemplate,
     Placement,
 )
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import WiringError
@@ -533,9 +534,10 @@ class Network(Closing):
         Raises the same errors as `start` and `close`.
 
         :param timeout: see `close`. A second signal goes to the handler that was installed before this call
-        :raises WiringError: if called outside the main thread, which is the only one that receives signals
+        :raises WiringError: in an event loop, or outside the main thread, which alone receives signals
         """
         timeout = to_seconds(timeout, "timeout")
+        reject_in_loop("serve()", "call start(), and close() when you are done")
         if threading.current_thread() is not threading.main_thread():
             raise WiringError("only the main thread can serve", fix="use start and close", item=self.name)
         got: list[int] = []

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from meshfold_consensus.candidate import Candidate, Lease
 from meshfold_consensus.fence import FencedSink
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.errors import NotLeader, WiringError
 
 __all__ = ("LeaderContext",)
@@ -134,6 +135,7 @@ class LeaderContext:
             raise self._over()
 
     def __enter__(self) -> Lease:
+        reject_in_loop("`with`", "write `async with election.lead()`")
         lease: Lease = self._run(self._begin(None)).result()
         return lease
 

@@ -12,9 +12,9 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.durations import Duration, to_seconds
-from meshfold_core.errors import WiringError
 
 if TYPE_CHECKING:
     import asyncio
@@ -137,13 +137,8 @@ class Stream(Closing, Generic[T]):
 
     def __iter__(self) -> Iterator[T]:
         """Iterate as `blocking()` does. Raises `WiringError` in an event loop, which it would block."""
-        import asyncio
-
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            return self.blocking()
-        raise WiringError("`for` would block the event loop", fix="write `async for`", item="stream")
+        reject_in_loop("`for`", "write `async for`")
+        return self.blocking()
 
     def blocking(self, timeout: Duration | None = None) -> Iterator[T]:
         """Return a blocking iterator, for code without asyncio.

@@ -36,6 +36,8 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         self._route = r
         self.wake = wake
         self._is_unwanted: Callable[[Event[T]], bool] | None = None
+        #: set by a node. It raises if this thread must not wait for events
+        self._check_thread: Callable[[], object] = int
 
     @property
     def dropped(self) -> int:
@@ -63,12 +65,14 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         return None if self._queue.open else ()
 
     def wait(self, timeout: float | None) -> bool:
+        self._check_thread()
         return self._queue.wait(timeout)
 
     def blocking(self, timeout: Duration | None = None) -> Iterator[Event[T]]:
         """Return a blocking iterator, for code without asyncio.
 
         :param timeout: end after this many seconds without an event. None waits indefinitely
+        :raises WiringError: if the stream of a node would wait in the event loop of that node
         :raises KeyboardInterrupt: if the wait is interrupted; the iterator can still be used
         """
         events = super().blocking(timeout)

@@ -7,6 +7,7 @@ import concurrent.futures
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import TransportTimeout, WiringError
 from meshfold_mesh.base.unawaited_errors import ErrorWatch
@@ -64,13 +65,17 @@ class Reply(Generic[T]):
 
         :param timeout: how long to wait; None waits indefinitely
         :raises TransportTimeout: if there is no result in time; the call itself continues
-        :raises WiringError: if it is called in the node's event loop, which it would block
+        :raises WiringError: if it would block the node's event loop, or the call was made there
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if self._future is None:
             raise WiringError(
-                "result() inside the node's event loop would block it", fix="await the reply", item="reply"
+                "result() is not available for a call that was made in the node's event loop",
+                fix="await the reply there",
+                item="reply",
             )
+        if not self._future.done():
+            reject_in_loop("result()", "await the reply", self._loop)
         self._watch.mark_awaited()
         try:
             return self._future.result(timeout)

@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from meshfold_consensus import LEASE_S, Fence, Token
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import (
     Duration,
     EventDuration,
@@ -262,7 +263,13 @@ class Node:
             cancelled unless it returns within the setting `shutdown_timeout`
         :raises MeshfoldError: the same errors as entering the node. An exception from the app is re-raised
             after the node has stopped, and the mesh then reports the node as failed
+        :raises WiringError: in an event loop, such as that of a notebook, or outside the main thread
         """
+        reject_in_loop(
+            "node.run()",
+            "write `async with node:`; in a notebook, `await stack.enter_async_context(node)` with an"
+            " AsyncExitStack keeps the node running between cells",
+        )
         asyncio.run(run_node(self, app))
 
     @contextlib.asynccontextmanager

@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from meshfold_consensus import Fence, Token
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import TransportTimeout, WiringError, WouldBlock
 from meshfold_core.graph import Graph
@@ -214,6 +215,7 @@ class NodeRoutes:
         stream = graph.stream(
             r, replay_latest=r.latest, capacity=capacity, overflow="drop_oldest", provisional=provisional
         )
+        stream._check_thread = self._check_stream_thread  # pyright: ignore[reportPrivateUsage] - not public API
         if not r.is_durable:
             stream.exclude(partial(self._is_retained, now.value))
         try:
@@ -223,6 +225,10 @@ class NodeRoutes:
             stream.close()
             raise
         return stream
+
+    def _check_stream_thread(self) -> None:
+        if (session := self._lifecycle.connected()) is not None:
+            reject_in_loop("waiting for an event", "write `async for event in stream`", session.scope.loop)
 
     def _tail_graph(self, r: Route[Any]) -> Graph:
         """Return the graph for the streams of a durable route.

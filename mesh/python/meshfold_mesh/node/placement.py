@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import Duration
 from meshfold_core.errors import WiringError
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks, RemotePort
@@ -195,13 +195,9 @@ class NodePlacement:
         return False
 
     def _require_outside(self) -> None:
-        with contextlib.suppress(RuntimeError):
-            if asyncio.get_running_loop() is self._session().scope.loop:
-                raise WiringError(
-                    "the network would block the event loop of its node",
-                    fix="use `await asyncio.to_thread(net.start)`, and the same for edits and close",
-                    item="placement",
-                )
+        if self._connected():
+            fix = "use `await asyncio.to_thread(net.start)`, and the same for edits and close"
+            reject_in_loop("the network", fix, self._session().scope.loop)
 
     def _session(self) -> Session:
         return self._node._running()  # pyright: ignore[reportPrivateUsage] - the session is not public API

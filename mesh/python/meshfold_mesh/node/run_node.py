@@ -10,6 +10,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Protocol, TypeVar
 
 from meshfold_core.concurrency.tasks import Subtasks
+from meshfold_core.errors import WiringError
 from meshfold_mesh.base.shutdown import Shutdown
 
 __all__ = ("run_node",)
@@ -61,8 +62,7 @@ async def run_node(
             shutdown.begin(0.0)
         stop.set()
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(number, end, number)
+    _handle_signals(loop, end)
     try:
         async with node:
             shutdown = node._shutdown  # pyright: ignore[reportPrivateUsage] - it is not public API
@@ -75,6 +75,18 @@ async def run_node(
         if shutdown is not None or not stop.is_set():
             raise
         task.uncancel()
+
+
+def _handle_signals(loop: asyncio.AbstractEventLoop, end: Callable[[int], None]) -> None:
+    try:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            loop.add_signal_handler(number, end, number)
+    except (RuntimeError, ValueError):
+        raise WiringError(
+            "node.run() waits for a signal, which only the main thread receives",
+            fix="in another thread, write `with node:`",
+            item="node",
+        ) from None
 
 
 async def _run_app(app: Awaitable[None], shutdown: Shutdown) -> None:

@@ -186,6 +186,7 @@ class Election:
             pause
         :param barrier: sinks that must accept the token first, such as a `Fence`
         :raises ConfigError: if `lease` is out of range
+        :raises WiringError: if a plain `with` enters it in an event loop
         :raises NotLeader: from the block, if the lease was lost before the block finished
         :raises Fenced: if a sink has seen a higher token
         :raises GrantDenied: if this node holds no grant with LEAD that names the election

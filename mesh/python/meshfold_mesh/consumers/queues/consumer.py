@@ -9,6 +9,7 @@ from collections.abc import Generator, Iterator
 from types import TracebackType
 from typing import Final, Generic, Literal, Self, TypeVar
 
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.concurrency.iteration import Wake
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.concurrency.tasks import first_of
@@ -20,7 +21,7 @@ from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.consumers.queues.job import Job
 from meshfold_mesh.consumers.queues.leases import Leases
 from meshfold_mesh.consumers.queues.settings import QueueSettings
-from meshfold_mesh.consumers.queues.settlements import Settlements, reject_in_loop
+from meshfold_mesh.consumers.queues.settlements import Settlements
 from meshfold_mesh.protocol.queues import (
     JOBS_MAX,
     QUEUE_LEASE,
@@ -112,7 +113,7 @@ class QueueConsumer(Generic[T]):
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if (job := self._take()) is not None:
             return job
-        reject_in_loop(self._loop, "use areceive, or `async for`")
+        reject_in_loop("receive()", "use areceive, or `async for`", self._loop)
         with self._changed, self._wanting():
             return self._changed.wait_for(self._take, timeout)
 
@@ -262,7 +263,7 @@ class QueueConsumer(Generic[T]):
 
     def _next(self) -> Job[T] | None:
         if (taken := self._take_or_end()) is None:
-            reject_in_loop(self._loop, "use `async for`")
+            reject_in_loop("`for`", "use `async for`", self._loop)
             with self._changed, self._wanting():
                 taken = self._changed.wait_for(self._take_or_end)
         return None if taken == "end" else taken
@@ -279,7 +280,7 @@ class QueueConsumer(Generic[T]):
         return taken
 
     def __enter__(self) -> Self:
-        reject_in_loop(self._loop, "use `async with`")
+        reject_in_loop("`with`", "use `async with`", self._loop)
         return self
 
     def __exit__(

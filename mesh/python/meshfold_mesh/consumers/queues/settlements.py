@@ -10,10 +10,10 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Any
 
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import Duration, to_seconds
-from meshfold_core.errors import EncodeError, LeaseExpired, TransportTimeout, WiringError
+from meshfold_core.errors import EncodeError, LeaseExpired, TransportTimeout
 from meshfold_core.model.event import Event
-from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.protocol.queues import (
     JOB_BYTES_MAX,
@@ -25,18 +25,9 @@ from meshfold_mesh.protocol.queues import (
     SettleResponse,
 )
 
-__all__ = ("Settlement", "Settlements", "reject_in_loop")
+__all__ = ("Settlement", "Settlements")
 
 _ApiResponse = concurrent.futures.Future[SettleResponse]
-
-
-def reject_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
-    """Check that this thread may block while it waits for the node.
-
-    :raises WiringError: if it runs the node's event loop
-    """
-    if is_running_loop(loop):
-        raise WiringError("waiting inside the node's event loop would block it", fix=instead, item="queue")
 
 
 class Settlement:
@@ -96,7 +87,7 @@ class Settlement:
         :raises WiringError: if it is called in the node's event loop
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
-        reject_in_loop(self._loop, "await the settlement")
+        reject_in_loop("result()", "await the settlement", self._loop)
         try:
             self._check(self._answer.result(timeout))
         except concurrent.futures.TimeoutError:

@@ -11,13 +11,13 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from meshfold_core.bounded_dict import BoundedDict
+from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.errors import (
     FrameRejected,
     MeshfoldError,
     PayloadGone,
     TransportClosed,
     TransportTimeout,
-    WiringError,
     WouldBlock,
 )
 from meshfold_core.graph import Graph
@@ -26,7 +26,6 @@ from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
 from meshfold_core.payloads.location import PayloadLocation
 from meshfold_core.payloads.reference import Reference
-from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.consumers import CONSUMER_PRODUCER, FindProducer
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
@@ -115,12 +114,8 @@ class PayloadClient:
 
         :raises WiringError: in the node's event loop
         """
-        if is_running_loop(self._loop):
-            raise WiringError(
-                "reading the payload of another node would block this node's event loop",
-                fix="use `await graph.payloads.aopen(event)`, or read in another thread",
-                item="payload",
-            )
+        fix = "use `await graph.payloads.aopen(event)`, or read in another thread"
+        reject_in_loop("reading the payload of another node", fix, self._loop)
 
     def source(self, location: PayloadLocation, timeout_s: float) -> Fetch:
         """Return a function that waits for a chunk of a payload."""
