@@ -20,6 +20,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_connectors.gateway.saved_version import FOLDER
+from meshfold_mesh.telemetry.readiness import readiness_checks
 
 FILE = """format = "meshfold-network/1"
 name = "line"
@@ -142,6 +143,11 @@ class Plant:
         assert node is not None
         return "\n".join(node.graph.problems.lines())
 
+    async def is_ready(self) -> bool:
+        node = self.mesh.node("gateway")
+        assert node is not None
+        return all(check.result != "failed" for check in readiness_checks(await node.diagnostics.report()))
+
 
 @pytest.fixture
 def plant(simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plant:
@@ -211,6 +217,22 @@ async def test_after_each_kind_of_refusal_the_last_accepted_version_starts(
     await plant.kill_and_start()
     assert await plant.next_sum() == 20.0 and "cannot read" in plant.problems()
     assert len(list((simulated_mesh.folder("gateway") / FOLDER).iterdir())) == 3
+
+
+@pytest.mark.slow
+async def test_a_gateway_that_starts_with_a_rejected_file_is_not_ready(
+    simulated_mesh: SimulatedMesh, plant: Plant
+) -> None:
+    """A rejected edit reaches all running gateways at once, so it must not take them out of service."""
+    await plant.start()
+    plant.edit("config.level", "config.levl")
+    await simulated_mesh.until(plant.problems)
+    assert await plant.is_ready()
+    await plant.kill_and_start()
+    assert await plant.next_sum() == 10.0 and not await plant.is_ready()
+    plant.edit("config.levl", "config.level")
+    await simulated_mesh.until(lambda: not plant.problems())
+    assert await plant.is_ready()
 
 
 async def test_the_saved_version_gets_no_permission_that_has_ended_and_is_not_used_if_damaged(

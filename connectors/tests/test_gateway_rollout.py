@@ -27,6 +27,7 @@ from meshfold_mesh.protocol.gateways import (
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.rules.gateways import files_by_role, is_for, variables_of
+from meshfold_mesh.telemetry.readiness import readiness_checks
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_ops import cli
 
@@ -86,6 +87,11 @@ class Fleet:
     async def members(self) -> dict[str, tuple[str, int | None]]:
         rows = json.loads((await self.mesh.command("node ls --json")).out)["nodes"]
         return {row["name"]: (row["gateway"], row["revision"]) for row in rows if "site" in row["name"]}
+
+    async def is_ready(self, name: str) -> bool:
+        node = self.mesh.node(name)
+        assert node is not None
+        return all(check.result != "failed" for check in readiness_checks(await node.diagnostics.report()))
 
     async def scaled(self, name: str) -> Any:
         """Send the reading 1, and return what the sink gets."""
@@ -246,7 +252,7 @@ async def test_a_file_that_the_policy_does_not_list_is_rejected(mesh: SimulatedM
         await mesh.restart("site-1")
         await mesh.advance("15s")
         assert await fleet.scaled("site-1") == 2.0
-        assert await fleet.members() == {"site-1": ("rejected", 1)}
+        assert await fleet.members() == {"site-1": ("rejected", 1)} and await fleet.is_ready("site-1")
         assert "the policy does not assign these files" in " ".join((await mesh.status()).problems)
     code, said = await fleet.run("apply", PLUS_ONE)
     assert (code, await fleet.scaled("site-1")) == (0, 3.0), said
@@ -298,10 +304,12 @@ async def test_a_file_of_the_machine_needs_a_permission_and_one_of_the_rules_doe
     await fleet.start("site-1")
     code, said = await fleet.run("apply", MODBUS)
     assert (code, "--allow-files" in said) == (1, True), said
+    assert not await fleet.is_ready("site-1")
     rules = RULES.replace('"gateway.toml"', '["gateway.toml", "tags.csv"]')
     # Together, the files are almost as large as they may be.
     code, said = await fleet.run("apply", MODBUS + "#" * 250_000, rules)
     assert code == 0, said
+    assert await fleet.is_ready("site-1")
     (fleet.folder / "tags.csv").unlink()
     with mesh.disconnect("site-1"):
         node = await mesh.restart("site-1")

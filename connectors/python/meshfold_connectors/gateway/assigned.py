@@ -28,6 +28,7 @@ from meshfold_connectors.gateway.revision_plan import (
     require_space,
 )
 from meshfold_connectors.gateway.saved_version import SavedVersion
+from meshfold_core.concurrency.problem_log import REJECTED
 from meshfold_core.concurrency.tasks import Backoff, all_of, first_of, wait_for_event
 from meshfold_core.errors import (
     FrameRejected,
@@ -270,9 +271,11 @@ class AssignedGateway(GatewayLifecycle):
         if is_recent and isinstance(self.refusal, GrantDenied):
             self.refusal = None
         runs = "nothing runs" if self._running is None else f"revision {self._running} runs"
+        is_idle = self.refusal is not None and self._running is None
+        problems.clear("gateway file" if is_idle else f"gateway file{REJECTED}")
         if newest and self.refusal:
             text = f"revision {newest.number} of the gateway file is rejected, and {runs}: {self.refusal}"
-            problems.report("gateway file", text)
+            problems.report(f"gateway file{REJECTED if is_idle else ''}", text)
         elif self._is_assigned is False:
             text = f"no role assigns a gateway file to {node.name}, and {runs}"
             fix = "add `gateway` to one of its roles in the rules"

@@ -19,6 +19,7 @@ from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.referenced_files import digest_of
 from meshfold_connectors.gateway.saved_version import SavedVersion, Version
 from meshfold_connectors.gateway.variables import uses_node_name
+from meshfold_core.concurrency.problem_log import REJECTED
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.logs import get_logger
@@ -47,6 +48,8 @@ class Gateway(GatewayLifecycle):
         self._saved: SavedVersion | None = None
         #: a new name of the network that was rejected. The next start must reject it, too
         self._refused_name = ""
+        #: whether this process has run the file itself, and not only its saved version
+        self._has_run_file = False
         #: whether the file or the saved version cannot be read before `run`
         self.needs_node = uses_node_name(file, environment.variables)
         if not self.needs_node:
@@ -140,14 +143,17 @@ class Gateway(GatewayLifecycle):
         last = self._seen()
         saved = None
         while self._fallback is None:
+            # An edit can reach all running gateways at once, which must not take them out of service.
+            subject = "gateway file" if self._has_run_file else f"gateway file{REJECTED}"
             save = partial(self._saved.save, self.plan.data, self.plan.contents, self._refused_name)
             if saved != (self.plan, self._refused_name) and await self._save(problems, save):
                 saved = self.plan, self._refused_name
             if self.refusal is None:
-                problems.clear("gateway file")
+                problems.clear(subject)
+                self._has_run_file = True
             else:
                 text = f"the change of {self._file.name} is not applied, and the version before it runs"
-                problems.report("gateway file", f"{text}: {self.refusal}")
+                problems.report(subject, f"{text}: {self.refusal}")
             if await wait_for_event(stop, POLL_S):
                 return
             seen = self._seen()

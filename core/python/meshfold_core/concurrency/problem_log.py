@@ -15,8 +15,10 @@ from typing import Final
 
 from meshfold_core.logs import get_logger
 
-__all__ = ("LoggingSink", "ProblemLog")
+__all__ = ("REJECTED", "LoggingSink", "ProblemLog")
 
+#: Ends the subject of a problem that keeps a declaration from running. A node with one is not ready.
+REJECTED: Final = " (rejected declaration)"
 #: In each interval, at most this many openings are logged for one subject, and for all subjects together.
 INTERVAL_S: Final = 60.0
 SUBJECT_OPENINGS_MAX: Final = 3

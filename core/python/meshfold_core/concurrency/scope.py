@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, Self, TypeVar
 
 from meshfold_core.concurrency.exception_log import ExceptionLog, Redact
-from meshfold_core.concurrency.problem_log import LoggingSink
+from meshfold_core.concurrency.problem_log import REJECTED, LoggingSink
 from meshfold_core.concurrency.tasks import Backoff, cancel_and_wait, wait_despite_cancellation
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.logs import get_logger
@@ -117,7 +117,8 @@ class Scope:
         self._on_failure = on_failure
         #: an ordered set
         self._held: dict[asyncio.Task[Any] | _Cleanup | Scope, None] = {}
-        self._reported: set[str] = set()
+        #: the subject of each open problem, by its name
+        self._reported: dict[str, str] = {}
         #: the classes of the errors of isolated tasks that were logged
         self._logged: set[type[BaseException]] = set()
         #: what `close` raises
@@ -330,18 +331,23 @@ class Scope:
 
     # Problems and failures
 
-    def report(self, name: str, text: str) -> None:
-        """Set a problem. It lasts until `clear`, or until this scope is closed."""
+    def report(self, name: str, text: str, *, is_rejection: bool = False) -> None:
+        """Set a problem. It lasts until `clear`, or until this scope is closed.
+
+        :param is_rejection: something that the program has declared cannot run, so its node is not ready
+        """
         if self.closed:
             return
-        self._problems.report(f"{self._path}: {name}", text)
-        self._reported.add(name)
+        subject = f"{self._path}: {name}{REJECTED if is_rejection else ''}"
+        if self._reported.get(name, subject) != subject:
+            self._problems.clear(self._reported[name], stopped=True)
+        self._problems.report(subject, text)
+        self._reported[name] = subject
 
     def clear(self, name: str) -> None:
         """Clear the problem with this name, if there is one."""
         if name in self._reported:
-            self._reported.remove(name)
-            self._problems.clear(f"{self._path}: {name}")
+            self._problems.clear(self._reported.pop(name))
 
     def record_exception(self, source: str, error: BaseException, redact: Redact = str) -> None:
         """Record the traceback of a non-fatal exception. See `ExceptionLog.record`."""
@@ -404,8 +410,8 @@ class Scope:
                 _log.warning("%s: a cleanup was cancelled", self._path)
             except Exception as error:  # noqa: BLE001 - `close` raises it
                 self._error = self._error or error
-        for name in sorted(self._reported):
-            self._problems.clear(f"{self._path}: {name}", stopped=True)
+        for subject in sorted(self._reported.values()):
+            self._problems.clear(subject, stopped=True)
         self._reported.clear()
         self.closed = True
         if self._parent is not None:

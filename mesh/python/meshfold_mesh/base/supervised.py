@@ -90,7 +90,7 @@ class Supervised:
         if not self._broken:
             self._fail(error)
             self._broken = True
-            self._scope.report("failure", f"{self._what} has failed: {error_text(error)}")
+            self._scope.report("failure", f"{self._what} has failed: {error_text(error)}", is_rejection=True)
             self._scope.record_exception(self._what, error)
             self._halt()
 

@@ -84,7 +84,8 @@ class ConnectorRunner(Bridge):
                 self._tally["leases_lost"] += 1
             except MeshfoldError as error:
                 self._fail(error)
-                self._scope.report("election", f"{self._what} cannot take part in its election: {error}")
+                text = f"{self._what} cannot take part in its election: {error}"
+                self._scope.report("election", text, is_rejection=not error.retryable)
                 await asyncio.sleep(LEASE_S)
 
     async def _connection(

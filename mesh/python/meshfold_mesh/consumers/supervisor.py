@@ -157,7 +157,12 @@ class TaskSupervisor(ABC):
 
     def _report_failure(self, error: MeshfoldError, pause_s: float = 0.0) -> None:
         self._problem_until = self._scope.loop.time() + pause_s + RECOVERED_S
-        self._scope.report(self.definition.name.election, self.problem_of(error))
+        cannot_start = isinstance(error, GrantDenied) or error.fields.get("because") == "start"
+        self._scope.report(
+            self.definition.name.election,
+            self.problem_of(error),
+            is_rejection=self.awaits_repair or cannot_start,
+        )
 
     def problem_of(self, error: MeshfoldError) -> str:
         """Describe the error of the last attempt."""

@@ -144,4 +144,4 @@ class LiveDeclarer:
         ]
         if more := len(self._rejected) - len(shown):
             shown.append(f"so are those of {more} more live routes")
-        self._scope.report("rejected", "; ".join(shown))
+        self._scope.report("rejected", "; ".join(shown), is_rejection=True)

@@ -103,7 +103,7 @@ class _SharedConsumer(Supervised, Consumer):
                 self._run = self._start(member)
             except MeshfoldError as error:
                 self._fail(error)
-                self._scope.report("starting", f"{self._what} does not run: {error}")
+                self._scope.report("starting", f"{self._what} does not run: {error}", is_rejection=True)
             else:
                 self._member = member
                 self._scope.clear("starting")

@@ -65,6 +65,7 @@ _LISTED_KINDS: Final = frozenset(
     (
         ProblemKind.NODE,
         ProblemKind.APP,
+        ProblemKind.DECLARATION,
         ProblemKind.SILENT,
         ProblemKind.CLOCK,
         ProblemKind.CLONE,

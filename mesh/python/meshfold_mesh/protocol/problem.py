@@ -33,6 +33,8 @@ class ProblemKind(StrEnum):
     #: reported by a component of the node, or by its application
     NODE = "node"
     APP = "app"
+    #: a route, a consumer or another declaration of its program is rejected, or has failed permanently
+    DECLARATION = "declaration"
     #: a voter receives no heartbeats from a member
     SILENT = "silent"
     CLOCK = "clock"

@@ -1,8 +1,9 @@
 """The checks of `/readyz`, which are based on the `findings` of a node's report.
 
 A node is ready if it makes progress: its own heartbeat came back through the broker in the last few seconds,
-no bridge is stuck, and, for a voter, it participates in the control log. Other problems are listed but do not
-fail the page, because taking the node out of service would not solve them.
+no bridge is stuck, and, for a voter, it participates in the control log. None of its declarations may be
+rejected, so that a rolling update stops at the first such node. Other problems are listed but do not fail the
+page, because taking the node out of service would not solve them.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ _UNREADY: Final[dict[str, str]] = {
     ProblemKind.PROGRESS: "progress",
     ProblemKind.CONTROL_LOG: "control log",
     ProblemKind.BRIDGE: "bridges",
+    ProblemKind.DECLARATION: "declarations",
 }
 _MARKS: Final = {"passed": "+", "failed": "-", "error": "!", "warning": "!"}
 
@@ -78,7 +80,9 @@ def _check_of(problem: Problem, node: str) -> HealthLine:
         return HealthLine(
             "problem" if problem.severity == "error" else "warning", problem.severity, problem.line
         )
-    name = problem.subject or _UNREADY[problem.kind]
+    name = (
+        problem.subject if problem.kind == ProblemKind.BRIDGE and problem.subject else _UNREADY[problem.kind]
+    )
     return HealthLine(name, "failed", problem.line.removeprefix(f"{node}: ").removeprefix(f"{name}: "))
 
 

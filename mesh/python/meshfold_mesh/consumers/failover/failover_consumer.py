@@ -140,7 +140,7 @@ class FailoverConsumer(TaskConsumer):
                 # A rule can resolve a conflict with the declaration of an output.
                 if not is_transient(error) and error.fields.get("because") != "conflict":
                     raise
-                scope.report("waiting", f"{self.name} waits: {error}")
+                scope.report("waiting", f"{self.name} waits: {error}", is_rejection=not error.retryable)
                 if not error.retryable:
                     await cancel_and_wait(self._campaigns.values())
             await wait_for_event(self._wake, self._round_s)
@@ -156,7 +156,7 @@ class FailoverConsumer(TaskConsumer):
     async def _wait_for_repair(self, supervisor: FailoverSupervisor, error: MeshfoldError) -> None:
         """Stay failed, and run no task, until a command allows discarding the checkpoint."""
         scope = self._context.scope
-        scope.report("checkpoint", supervisor.problem_of(error))
+        scope.report("checkpoint", supervisor.problem_of(error), is_rejection=True)
         scope.record_exception(f"the consumer {self.name}", error)
         self._fail(error)
         await cancel_and_wait(self._campaigns.values())

@@ -187,7 +187,9 @@ class QueueConsumer(Generic[T]):
         await asyncio.Event().wait()
 
     def _on_failure(self, name: str, error: BaseException) -> None:
-        self._scope.report("failure", f"a consumer of {self._who.queue} has failed: {error_text(error)}")
+        self._scope.report(
+            "failure", f"a consumer of {self._who.queue} has failed: {error_text(error)}", is_rejection=True
+        )
         self._settlements.end(error)
         self._notify(error=error)
 

@@ -282,7 +282,10 @@ class RouteWriter:
             )
             await self._scope.attempt("outbox", self.clean_up, problem=f"outbox of {self.route.text}")
             if why := self.sender.blocking_error or (outbox.is_full and "its outbox is full"):
-                self._scope.report("sending", f"{self.route.text} is not stored: {why}")
+                is_rejected = self.refusal is not None and not self.refusal.retryable
+                self._scope.report(
+                    "sending", f"{self.route.text} is not stored: {why}", is_rejection=is_rejected
+                )
             else:
                 self._scope.clear("sending")
 

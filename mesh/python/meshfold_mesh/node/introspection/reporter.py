@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
+from meshfold_core.concurrency.problem_log import REJECTED
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.problems import Problems
 from meshfold_core.record_codec import NEWEST_LEVEL
@@ -338,7 +339,8 @@ class Reporter:
         """Yield the open problems, oldest first, because older ones are more likely to be the root cause."""
         name = self._me.name
         for subject, text, fix, severity in problems.open():
-            yield Problem(kind, name, subject, f"{name}: {text}", fix, severity)
+            own_kind = ProblemKind.DECLARATION if subject.endswith(REJECTED) else kind
+            yield Problem(own_kind, name, subject.removesuffix(REJECTED), f"{name}: {text}", fix, severity)
 
     def _control_log_problems(self) -> Iterator[Problem]:
         """Report a voter whose control log is impaired, so that the mesh cannot lose its majority
