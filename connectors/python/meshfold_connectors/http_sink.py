@@ -13,6 +13,7 @@ import httpx
 from meshfold_connectors.http_client import HttpClient, HttpLogin, http_endpoint, url_of
 from meshfold_connectors.messages import has_placeholder, json_of, name_for, partial_headers, payload_of
 from meshfold_connectors.tls import Tls
+from meshfold_connectors.topics import Publication, Server
 from meshfold_connectors.trace_headers import trace_headers
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
@@ -83,6 +84,7 @@ class HttpSink:
         self._client = HttpClient(endpoint, login, headers)
         self.reaches = self._client.reaches
         self._url = url_of(endpoint)
+        self.publication = Publication([Server.at("http", endpoint)], f"/{endpoint.path.strip('/')}", "/")
         if format not in ("single", "array", "lines"):
             raise ConfigError(f"format cannot be {format!r}", fix="use single, array or lines", item="format")
         if has_placeholder(endpoint.host) or (has_placeholder(self._url) and format != "single"):

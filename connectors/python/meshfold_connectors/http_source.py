@@ -14,11 +14,12 @@ from typing import Any, Final, Literal
 import httpx
 
 from meshfold_connectors.decoder import MessageDecoder, MessageExpression
-from meshfold_connectors.endpoint import Reach
+from meshfold_connectors.endpoint import Endpoint, Reach
 from meshfold_connectors.http_client import HttpClient, HttpLogin, Response, http_endpoint, url_of
 from meshfold_connectors.http_position import HttpPoll, HttpPosition
 from meshfold_connectors.http_template import RequestTemplate
 from meshfold_connectors.tls import Tls
+from meshfold_connectors.topics import Server, TopicFilter
 from meshfold_core.durations import Duration, positive_ns
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
@@ -120,6 +121,8 @@ class HttpSource:
         self.reaches = list(self._client.reaches)
         if method != "GET":
             self.reaches.append(Reach("write", self._client.endpoint.address))
+        # One URL often takes both the queries and the commands that are sent with POST.
+        self.topic_filters = [_filter_of(self._client.endpoint)] if method == "GET" else []
         content_type = httpx.Headers(headers).get("Content-Type", "application/json")
         self._template = RequestTemplate(url_of(self._client.endpoint), body, content_type)
         names = self._template.names
@@ -312,6 +315,11 @@ class HttpSource:
     async def close(self) -> None:
         """See `Source.close`."""
         await self._client.close()
+
+
+def _filter_of(endpoint: Endpoint) -> TopicFilter:
+    levels = f"/{endpoint.path.strip('/')}".split("/")
+    return TopicFilter([Server.at("http", endpoint)], [None if "{" in level else level for level in levels])
 
 
 def _linked(url: httpx.URL, target: str) -> str:

@@ -19,6 +19,7 @@ from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import partial_headers, payload_of
 from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_connectors.tls import Tls
+from meshfold_connectors.topics import Publication, Server, TopicFilter
 from meshfold_connectors.trace_headers import trace_headers
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
@@ -77,6 +78,11 @@ class _Cluster:
         if (password is None) != (endpoints[0].user is None):
             raise ConfigError("a login needs USER@ in the URL and a password", item="password")
         return cls(endpoints, password, mechanism)
+
+    @property
+    def servers(self) -> list[Server]:
+        """The bootstrap servers."""
+        return [Server.at("kafka", endpoint) for endpoint in self.endpoints]
 
     def begin(self, setup: Setup) -> dict[str, Any]:
         """Start the thread, and return the settings of a client."""
@@ -180,6 +186,7 @@ class KafkaSource:
         if isinstance(topics, str) or not topics:
             raise ConfigError("topics must be a list of names", item="topics")
         self._topics = list(topics)
+        self.topic_filters = [TopicFilter(self._cluster.servers, topic.split(".")) for topic in topics]
         self._decoder = MessageDecoder(fields, ".")
         self._group = group
         self._consumer: Any = None
@@ -316,6 +323,7 @@ class KafkaSink:
         self._cluster = _Cluster.of(url, password, mechanism, tls)
         self.reaches = [endpoint.reach for endpoint in self._cluster.endpoints]
         self._topic = topic
+        self.publication = Publication(self._cluster.servers, topic, ".")
         self._envelope = envelope
         self._producer: Any = None
 

@@ -22,6 +22,7 @@ from meshfold_connectors.messages import has_placeholder, name_for, payload_of
 from meshfold_connectors.mqtt_connection import PORTS, Broker, Message, MqttConnection
 from meshfold_connectors.mqtt_retained import RetainedBarrier
 from meshfold_connectors.tls import Tls
+from meshfold_connectors.topics import Publication, TopicFilter
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.extras import install_hint
@@ -127,6 +128,7 @@ class MqttSource:
         self._broker = Broker(Endpoint.parse(url, PORTS, tls, secure="mqtts"), password, version, client_id)
         self.reaches = [self._broker.endpoint.reach]
         self._topics = _checked_filters(topics)
+        self.topic_filters = [_filter_of(self._broker, topic) for topic in self._topics]
         self.replays = not sparkplug
         self._host_class = _sparkplug_class(self._topics, retained=retained) if sparkplug else None
         self._host: SparkplugHost | None = None
@@ -335,6 +337,11 @@ def _levels(topic: str) -> list[str]:
     return levels[2:] if levels[0] == "$share" else levels
 
 
+def _filter_of(broker: Broker, topic: str) -> TopicFilter:
+    levels = [None if level == "+" else level for level in _levels(topic) if level != "#"]
+    return TopicFilter([broker.server], levels, is_prefix=topic.endswith("#"))
+
+
 def _checked_filters(topics: Sequence[str]) -> list[str]:
     if isinstance(topics, str) or not topics:
         raise ConfigError("topics must be a list of filters", fix='write ["plant/#"]', item="topics")
@@ -398,6 +405,7 @@ class MqttSink:
         if not topic or not {"+", "#"}.isdisjoint(topic):
             raise ConfigError(f"nothing can be published on {topic!r:.100}", item="topic")
         self._topic = topic
+        self.publication = Publication([self._broker.server], topic, "/")
         self._envelope = envelope
         self._retain = retain
         self._scope: Scope | None = None

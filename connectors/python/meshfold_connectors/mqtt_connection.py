@@ -22,6 +22,7 @@ from paho.mqtt.reasoncodes import ReasonCode
 
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.mqtt_packet_ids import PacketIds
+from meshfold_connectors.topics import Server
 from meshfold_core.concurrency.tasks import uninterrupted, wait_for_event
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Secret, Setup
@@ -53,6 +54,12 @@ class Broker:
             )
         if self.password is not None and self.endpoint.user is None:
             raise ConfigError("a password needs a user", fix="write mqtt://USER@HOST", item="url")
+
+    @property
+    def server(self) -> Server:
+        """Its address. The two standard ports of one host are taken to belong to one broker."""
+        server = Server.at("mqtt", self.endpoint)
+        return server._replace(port=PORTS["mqtt"]) if server.port == PORTS["mqtts"] else server
 
 
 class Message(NamedTuple):

@@ -25,6 +25,7 @@ from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import name_for, partial_headers, payload_of
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
+from meshfold_connectors.topics import Publication, Server, TopicFilter
 from meshfold_connectors.trace_headers import trace_headers
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.durations import instant_ns
@@ -157,6 +158,9 @@ class NatsSource:
         self.reaches = [self._server.endpoint.reach]
         self.replays = stream is not None
         self._subject = _checked(subject)
+        levels = [None if token in ("*", ">") else token for token in subject.split(".")]
+        servers = [Server.at("nats", self._server.endpoint)]
+        self.topic_filters = [TopicFilter(servers, levels, is_prefix=subject.split(".")[-1] == ">")]
         self._stream = stream
         self._decoder = MessageDecoder(fields, ".")
         self._consumer: Any = None
@@ -325,6 +329,7 @@ class NatsSink:
         self._server = _Server.of(url, password, token, tls)
         self.reaches = [self._server.endpoint.reach]
         self._subject = _checked(subject)
+        self.publication = Publication([Server.at("nats", self._server.endpoint)], subject, ".")
         self._stream = stream
         self._envelope = envelope
 

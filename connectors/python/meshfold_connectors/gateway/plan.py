@@ -25,6 +25,7 @@ from meshfold_connectors.connector_classes import Kind, extra_of, find_class, lo
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.gateway.connector_factory import ConnectorFactory
 from meshfold_connectors.gateway.document import SinkEntry, SourceEntry, read_document
+from meshfold_connectors.gateway.loops import LoopCheck
 from meshfold_connectors.gateway.referenced_files import Bundle, ReferencedFiles
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold_core.graph import Graph
@@ -116,6 +117,8 @@ class Plan:
         #: the names of the routes that the API serves without a token
         self.public: list[str] = []
         self._sources: list[SourceOptions] = []
+        #: the connectors as the file declares them, before `replace_connector`
+        self._declared: dict[str, object] = {}
         #: the connections from or to a route
         self.links: list[ConnectionSpec] = []
         self._arguments = ConnectorFactory(
@@ -141,6 +144,7 @@ class Plan:
             for name, own in entries.items():
                 with self._at(f"{kind}s.{name:.100}"):
                     self._add_connector(name, own)
+        self._check_loops()
         if document.api is not None and with_sinks:
             with self._at("api"):
                 self._add_api(document.api)
@@ -223,7 +227,7 @@ class Plan:
         options = {
             option: given
             for option, given in structs.asdict(entry).items()
-            if given is not None and option not in ("use", "config", "into", "of")
+            if given is not None and option not in ("use", "config", "into", "of", "allow_loop")
         }
         options |= {limit: None for limit in ("ahead_max", "behind_max") if options.get(limit) is False}
         if address := options.get("setpoints"):
@@ -241,9 +245,16 @@ class Plan:
             self._sources.append(checked)
         else:
             SinkOptions.of(name, connector, route, **options)
+        self._declared[name] = connector
         if self._environment.replace_connector is not None:
             connector = self._environment.replace_connector(kind, name, connector)
         self.connectors[name] = PlannedConnector(kind, connector, route, options, (entry, route, digests))
+
+    def _check_loops(self) -> None:
+        loops = LoopCheck(self.document, self.routes, self._declared)
+        for name in self.document.sinks:
+            with self._at(f"sinks.{name:.100}"):
+                loops.require_no_loop(name)
 
     def _add_api(self, settings: dict[str, Any]) -> None:
         self.public = convert(settings.get("public", []), list[str], "public")
