@@ -7,7 +7,7 @@ import os
 import random
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ from connectors.tests.support.direct import declared
 from meshfold.connectors import FileSource, Reading, Setup, Source
 from meshfold.connectors.conformance import SourceConformance
 from meshfold_connectors import file_rows, file_source, file_tracker
+from meshfold_connectors.file_rows import RowFormat, RowParser
 
 
 def append(path: Path, data: str | bytes) -> None:
@@ -69,6 +70,10 @@ class Logger:
 
     async def send_costly(self) -> None:
         append(self._folder / "data.csv", "1," * 400_000 + "\n")
+
+    async def send_text(self, text: str) -> None:
+        """The last row ends whichever quote is open, and is invalid."""
+        append(self._folder / "data.csv", f'{text}\n"x"x\n')
 
 
 @pytest.mark.slow
@@ -421,3 +426,18 @@ async def test_the_rows_of_an_autumn_night_have_their_true_times(
     )
     items = (await follower.source.read()).items
     assert [item.time for item in items] == [int(at.timestamp()) * 10**9 for _, at in rows]
+
+
+def test_the_rows_below_a_wide_header_do_not_each_read_it() -> None:
+    reads = 0
+
+    class Columns(list[str]):
+        def __iter__(self) -> Iterator[str]:
+            nonlocal reads
+            reads += 1
+            return super().__iter__()
+
+    form = RowFormat(True, "utf-8", 0, Columns(map(str, range(1000))), ",", ())
+    rows = RowParser(form, b"a\n").rows(b"a\n" * 100, b"", is_final=False, is_stuck=False)
+    assert [row.error for row in rows] == ["it has 1 columns instead of 1000"] * 100
+    assert reads < 10

@@ -74,6 +74,12 @@ class Meter(HttpServer):
     async def send_costly(self) -> None:
         self._costly.append((200, compressed_zeros(), {"Content-Encoding": "gzip, gzip"}))
 
+    async def send_text(self, text: str) -> None:
+        line = text.replace("\n", "\n ")
+        headers = {"Link": line, "Content-Type": f"text/plain; {line}", "Set-Cookie": f"a={line[:9000]}"}
+        self._costly.append((200, {"items": []} if self._has_log else 0, headers))
+        await until(lambda: not self._costly)
+
 
 @pytest.mark.slow
 class TestSource(SourceConformance):
@@ -211,6 +217,32 @@ async def test_a_response_that_cannot_be_used_gives_no_reading(
 async def test_a_response_is_decompressed(server: HttpServer, encoding: str, body: bytes) -> None:
     await serve(server, (200, body, {"Content-Encoding": encoding}))
     assert await values_of(HttpSource(server.url), 1) == [21.5]
+
+
+@pytest.mark.parametrize(
+    ("charset", "body", "text"),
+    [
+        ("punycode", b"gre-6ka8i", "gre-6ka8i"),
+        ("Latin1", "größe".encode("latin-1"), "größe"),
+        ("Shift_JIS", "温度".encode("shift_jis"), "温度"),
+    ],
+)
+async def test_a_server_selects_only_charsets_that_decode_in_one_pass(
+    server: HttpServer, charset: str, body: bytes, text: str
+) -> None:
+    await serve(server, (200, body, {"Content-Type": f"text/plain; charset={charset}"}))
+    source = HttpSource(server.url)
+    async with opened(source, declared("str")):
+        assert [item.value for item in (await source.read()).items] == [text]
+
+
+async def test_cookies_do_not_accumulate(server: HttpServer) -> None:
+    await server.start()
+    server.answer = lambda _: (200, 1, {"Set-Cookie": f"cookie{len(server.requests)}=1"})
+    source = HttpSource(server.url, every="1ms")
+    async with opened(source):
+        await read_until(source, lambda items: len(items) > 55)
+    assert max(request.headers.get("Cookie", "").count("=") for request in server.requests) == 50
 
 
 async def test_a_charset_a_body_and_each_simple_login_are_used(server: HttpServer) -> None:

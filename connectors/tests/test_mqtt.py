@@ -11,6 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 from paho.mqtt import publish
+from paho.mqtt.client import Client, MQTTv5
+from paho.mqtt.enums import CallbackAPIVersion
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
 
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import (
@@ -28,6 +32,7 @@ from meshfold.core.errors import Rejected
 from meshfold_connectors import mqtt_connection, mqtt_retained
 from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
 from meshfold_connectors.mqtt_packet_ids import PacketIds
+from meshfold_connectors.mqtt_properties import split_properties
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +54,18 @@ class Publishing(Mosquitto):
 
     async def send_costly(self) -> None:
         await self.publish("line/a", [b'{"n": 0, "v": [%b0]}' % (b"[]," * 300_000)])
+
+    async def send_text(self, text: str) -> None:
+        """Each few characters are a property of their own, before a large payload."""
+        properties = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call] # paho does not type it
+        printable = text.replace("\n", " ").replace("\v", " ")
+        properties.UserProperty = [("a", printable[at : at + 8]) for at in range(0, len(text), 8)]
+        client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTv5)
+        client.connect("127.0.0.1", self.port)
+        sent = client.publish("line/a", text * 100, qos=1, properties=properties)
+        while not sent.is_published():
+            await asyncio.to_thread(client.loop)
+        client.disconnect()
 
 
 class Retaining(Mosquitto):
@@ -337,3 +354,20 @@ async def test_messages_that_expand_are_spread_over_several_reads(broker: Mosqui
     async with opened(source, declared("str")):
         await broker.publish("line/a", range(40))
         await check_expanding_backlog(source, 40)
+
+
+def test_the_properties_of_a_message_are_read_as_paho_reads_them() -> None:
+    properties: Any = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call] # paho does not type it
+    properties.PayloadFormatIndicator = 1
+    properties.MessageExpiryInterval = 38
+    properties.TopicAlias = 38
+    properties.SubscriptionIdentifier = 300
+    properties.ContentType = properties.ResponseTopic = "a"
+    properties.CorrelationData = b"\x26"
+    properties.UserProperty = [("größe", "x" * 200), ("a", "")]
+    start = b"\0\1t\0\7"
+    packet = start + properties.pack()
+    assert split_properties(packet + b"1.5", has_id=True) == (start + b"\x001.5", properties.UserProperty)
+    for size in range(len(packet)):
+        with pytest.raises(ConnectionError, match="malformed"):
+            split_properties(packet[:size], has_id=True)

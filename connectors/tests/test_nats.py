@@ -67,6 +67,11 @@ class Plain(Nats):
     async def send_costly(self) -> None:
         await self.publish([b"[%b0]" % (b"[]," * 300_000)])
 
+    async def send_text(self, text: str) -> None:
+        async with self.client() as client:
+            await client.publish("line.a", text.encode(), headers={"traceparent": text.replace("\n", " ")})
+            await client.flush()
+
 
 class WithStream(Nats):
     async def start(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import csv
+import functools
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -65,6 +66,15 @@ class Row(NamedTuple):
     error: str = ""
 
 
+class _Header(NamedTuple):
+    """What each row needs of the header, which can be far longer than a row."""
+
+    columns: list[str]
+    #: the number of cells up to the last column that has a name
+    width: int
+    has_duplicates: bool
+
+
 class _Incomplete(Exception):
     """The data ends within a row."""
 
@@ -86,6 +96,8 @@ class RowParser:
         self._line = re.compile(b"%b(?:(?:%b){0,2}%b|%b)" % (text, carriage_return, end, carriage_return))
         self._ends = (end, carriage_return)
         self._columns = form.columns
+        #: the end of the last line of a record that has failed, and its error
+        self._failure: tuple[int, Exception] | None = None
         #: where the rows begin. None if the header is not complete yet
         self.rows_at: int | None = None
         at = len(mark)
@@ -117,9 +129,23 @@ class RowParser:
             while True:
                 begin, at = at, self._end_of_line(data, at)
                 yield data[begin:at].decode(self._encoding, errors)
+                if self._failure is not None and at < self._failure[0]:
+                    # The failed record also had an open quote here, so the same lines would fail again.
+                    raise self._failure[1].with_traceback(None)
 
-        cells = next(csv.reader(lines(), delimiter=self._form.delimiter, strict=True))
+        try:
+            cells = next(csv.reader(lines(), delimiter=self._form.delimiter, strict=True))
+        except (_Incomplete, csv.Error, UnicodeError) as error:
+            if self._failure is None or at > self._failure[0]:
+                self._failure = at, error
+            raise
         return cells, at
+
+    @functools.cached_property
+    def _header(self) -> _Header:
+        columns = list(self._columns or ())
+        width = max((index + 1 for index, name in enumerate(columns) if name), default=0)
+        return _Header(columns, width, _has_duplicates(columns))
 
     def complete_size(self, data: bytes) -> int:
         """Return the size of the complete lines of some data."""
@@ -133,6 +159,7 @@ class RowParser:
         :param is_stuck: the first row has been incomplete for too long to be a cell with several lines
         """
         size = len(data)
+        self._failure = None
         if is_final and not data.endswith(self._ends):
             data += self._ends[0]
         at = 0
@@ -168,12 +195,12 @@ class RowParser:
             text = data[at:end].decode(self._encoding).lstrip("\0").rstrip("\r\n")
             return Row(b"", text.encode() if text.strip() else None), end
         cells, end = self._record(data, at)
-        columns = self._columns or ()
-        if not any(cell.strip() for cell in cells) or [cell.strip() for cell in cells] == list(columns):
+        columns, width, has_duplicates = self._header
+        if not any(cell.strip() for cell in cells) or [cell.strip() for cell in cells] == columns:
             return Row(b""), end
-        if _has_duplicates(columns):
+        if has_duplicates:
             return Row(b"", error="the header has a name twice; set columns and skip_lines"), end
-        if any(cells[len(columns) :]) or any(columns[len(cells) :]):
+        if any(cells[len(columns) :]) or len(cells) < width:
             return Row(b"", error=f"it has {len(cells)} columns instead of {len(columns)}"), end
         named = {name: cell for name, cell in zip(columns, cells, strict=False) if name}
         named |= {name: _with_point(named[name]) for name in self._form.decimal_comma if name in named}

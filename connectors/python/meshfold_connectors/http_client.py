@@ -25,6 +25,7 @@ import msgspec
 from meshfold_connectors.endpoint import Endpoint, Reach
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, TooLarge
+from meshfold_core.http_parsing import charset_of, make_h11_linear
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.ports.message_budget import MESSAGE_BYTES_MAX
 
@@ -36,8 +37,12 @@ RETRY_AFTER_S_MAX: Final = 86_400.0
 SLEEP_S_MAX: Final = 3.0
 #: An access token is renewed after this fraction of its lifetime.
 RENEW_AFTER: Final = 0.8
-_LINK: Final = re.compile(r'<([^<>]*)>((?:[^",<]|"(?:[^"\\]|\\.)*")*)')
-_PARAMETER: Final = re.compile(r';\s*([^\s=;]+)\s*=\s*("(?:[^"\\]|\\.)*"|[^\s;]*)')
+#: A server can set this many cookies (RFC 6265, section 6.1). Each later request pays for all of them.
+COOKIES_MAX: Final = 50
+#: An unclosed quote extends to the end of the header, so that no text is scanned twice.
+_QUOTED: Final = r'"(?:[^"\\]|\\.)*+"?'
+_LINK: Final = re.compile(rf'<([^<>]*+)>((?:[^",<]|{_QUOTED})*+)')
+_PARAMETER: Final = re.compile(rf";\s*+([^\s=;]++)\s*+=\s*+({_QUOTED}|[^\s;]*+)")
 _LOGIN_FIX: Final = (
     "set one of token, password with USER@ in the URL, or token_url, client_id and client_secret"
 )
@@ -73,7 +78,7 @@ class Response(NamedTuple):
     headers: httpx.Headers
     body: bytes
     #: the charset that the headers name, and the target of `Link: rel="next"` (RFC 8288)
-    charset: str | None
+    charset: str
     next_link: str | None
     #: the address, the status and the start of the body, for an error message
     summary: str
@@ -150,6 +155,7 @@ class HttpClient:
         # Without TLS there is nothing to verify.
         tls = self.endpoint.tls or (self._token_endpoint and self._token_endpoint.tls)
         verify = tls.client_context() if tls else False
+        make_h11_linear()
         self._client = httpx.AsyncClient(
             verify=verify, trust_env=False, timeout=None, headers={"Accept-Encoding": "gzip, deflate"}
         )
@@ -230,6 +236,8 @@ class HttpClient:
         except httpx.HTTPError as error:
             reason = self._without_token(str(error) or type(error).__name__)
             raise ConnectionError(f"the request to {at.address} failed: {reason}") from None
+        if len(self._client.cookies) > COOKIES_MAX:
+            self._client.cookies.clear()
         content = self._decompressed(at, bytes(received), response.headers)
         summary = f"{at.address} responded with {response.status_code}"
         if not response.is_success:
@@ -241,7 +249,7 @@ class HttpClient:
             response.status_code,
             response.headers,
             content,
-            response.charset_encoding,
+            charset_of(response.headers.get("content-type", "")),
             next_link,
             summary,
         )

@@ -252,7 +252,7 @@ class HttpSource:
             self._finish(poll, is_full=False)
             return []
         body = response.body
-        if response.charset is not None:
+        if response.charset != "utf-8":
             with contextlib.suppress(LookupError, UnicodeError):
                 body = body.decode(response.charset).encode()
         headers = list(response.headers.items())

@@ -15,13 +15,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from paho.mqtt import client as paho
-from paho.mqtt.enums import CallbackAPIVersion
+from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.mqtt_packet_ids import PacketIds
+from meshfold_connectors.mqtt_properties import split_properties
 from meshfold_connectors.topics import Server
 from meshfold_core.concurrency.tasks import uninterrupted, wait_for_event
 from meshfold_core.errors import ConfigError
@@ -36,6 +37,7 @@ KEEP_ALIVE_S: Final = 15
 IN_FLIGHT_MAX: Final = 2048
 RECEIVED_BYTES_MAX: Final = 16 * 1024 * 1024
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
+_QOS_BITS: Final = 0b110
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +89,21 @@ class _ClosingSocket(ssl.SSLSocket):
             raise
 
 
+class _Client(paho.Client):
+    """Leaves the properties of messages to `split_properties`. paho has no public hook for that."""
+
+    #: those of the message that is being delivered
+    user_properties: list[tuple[str, str]] | None = None
+
+    def _handle_publish(self) -> MQTTErrorCode:
+        if self._protocol == paho.MQTTv5:
+            received = self._in_packet
+            has_id = bool(received["command"] & _QOS_BITS)
+            packet, self.user_properties = split_properties(bytes(received["packet"]), has_id=has_id)
+            received["packet"] = bytearray(packet)
+        return super()._handle_publish()
+
+
 class MqttConnection:
     """One connection. Its methods raise `OSError` once it is closed.
 
@@ -97,7 +114,7 @@ class MqttConnection:
         self._broker = broker
         self._keeps_session = keeps_session
         self.is_v5 = broker.version == "5"
-        client = self.client = paho.Client(
+        client = self.client = _Client(
             CallbackAPIVersion.VERSION2,
             client_id,
             clean_session=None if self.is_v5 else not keeps_session,
@@ -151,7 +168,6 @@ class MqttConnection:
         self._ended = self._ended or f"closed the connection{reason}"
 
     def _on_message(self, client: object, data: object, message: paho.MQTTMessage) -> None:
-        properties = getattr(message.properties, "UserProperty", None)
         self.messages.append(
             Message(
                 message.topic,
@@ -160,7 +176,7 @@ class MqttConnection:
                 message.qos,
                 message.retain,
                 message.dup,
-                properties,
+                self.client.user_properties,
                 message.qos > 0 and not message.dup and self._packet_ids.has_skipped(message.mid),
             )
         )

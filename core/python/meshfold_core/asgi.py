@@ -21,6 +21,7 @@ from starlette import types as asgi
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.connection_guard import ConnectionGuard, Endpoints
+from meshfold_core.http_parsing import make_h11_linear
 from meshfold_core.logs import get_logger
 
 __all__ = ("authenticate", "endpoints_of", "serve_asgi")
@@ -173,6 +174,7 @@ def serve_asgi(
     listener.setblocking(False)
     listener.listen(_BACKLOG)
     _uvicorn_log.addFilter(_is_within_log_budget)
+    make_h11_linear()
     config = uvicorn.Config(
         _guarded(app, guard),
         proxy_headers=False,

@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from meshfold_core.http_parsing import charset_of
 from meshfold_native import check_json
 
 if TYPE_CHECKING:
@@ -22,11 +23,6 @@ __all__ = ("JSON", "body_of", "fill_url", "headers_to_send", "read_body", "read_
 JSON: Final = "application/json"
 _NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _VALUE: Final = re.compile(r"[\t\x20-\x7e\xa0-\xff]*")
-#: A closed set, because Python caches every codec name that is looked up. The parser in `email` is not used,
-#: because it takes quadratic time.
-_CHARSET: Final = re.compile(
-    r'; *charset *= *"?(iso-8859-[0-9]{1,2}|windows-[0-9]{3,4}|utf-16(?:-?[bl]e)?)"? *(?:;|$)'
-)
 #: Headers that say where a message ends or whom it is for. The templates set them.
 _OWN: Final = ("content-length", "transfer-encoding", "connection", "host")
 
@@ -76,9 +72,8 @@ def read_body(data: bytes, content_type: str, *, strict: bool) -> Any:
             # As a field of an event, the body is one level deeper.
             check_json(b"[%b]" % data)
             return msgspec.json.decode(data)
-    charset = _CHARSET.search(content_type)
     try:
-        return data.decode(charset[1] if charset else "utf-8")
+        return data.decode(charset_of(content_type))
     except (ValueError, LookupError):
         return {"base64": base64.b64encode(data).decode()}
 

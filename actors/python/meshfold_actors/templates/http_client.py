@@ -12,6 +12,7 @@ from urllib.parse import quote, urlsplit
 import httpx
 
 from meshfold_actors.effects import Effects
+from meshfold_core.http_parsing import make_h11_linear
 
 __all__ = ("NO_RESPONSE", "HttpClient")
 
@@ -27,6 +28,7 @@ class HttpClient:
     """
 
     def __init__(self, effects: Effects, tls: ssl.SSLContext, timeout_s: float, bytes_max: int) -> None:
+        make_h11_linear()
         self._effects = effects
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max

@@ -55,6 +55,10 @@ class SourcePeer(_Peer, Protocol):
 
     If its messages vary in size, also give it `async def send_costly(self) -> None`. That sends an invalid
     message which expands as much as the protocol allows, for example by compression or by repeated names.
+
+    If its messages have text, give it `async def send_text(self, text: str) -> None`. That puts the text into
+    each part of a message that the source or its library parses, such as the payload and the headers. It
+    must give no new value, and reach the source before the next numbers.
     """
 
     def connector(self) -> Callable[[], Source]:

@@ -7,8 +7,10 @@ malformed or costly record.
 from __future__ import annotations
 
 import asyncio
+import time
 import tracemalloc
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +22,14 @@ __all__ = ("SourceConformance",)
 
 #: The most that Python may allocate while a source rejects one message.
 MESSAGE_MEMORY_BYTES_MAX: Final = 64 << 20
+#: The CPU time for one message: these seconds, plus this multiple of the time for ordinary ones.
+MESSAGE_CPU_S_MAX: Final = 2.0
+MESSAGE_CPU_FACTOR_MAX: Final = 10
+#: At this size, a parser that is quadratic takes 5 s or more, and a linear one takes milliseconds.
+TEXT_CHARS: Final = 28_000
+#: Repeated, they make a parser scan the same text again: unclosed quotes and brackets, separators, padding.
+_UNITS: Final = ('<>\\"', '";', "a=b;", ",", "[", "9", 'a","\n')
+_COSTLY_TEXTS: Final = (*(unit * (TEXT_CHARS // len(unit)) for unit in _UNITS), " " * TEXT_CHARS + "\v")
 
 
 class _Scenario:
@@ -82,6 +92,25 @@ async def _check_memory(send: Callable[[], Awaitable[None]], rejections: Callabl
     assert peak_bytes < MESSAGE_MEMORY_BYTES_MAX, f"one message took {peak_bytes >> 20} MiB: use Setup.budget"
 
 
+async def _check_cpu_time(scenario: _Scenario) -> None:
+    sends: dict[str, Callable[[], Awaitable[None]]] = {}
+    if (send_costly := getattr(scenario.peer, "send_costly", None)) is not None:
+        sends["the costly message"] = send_costly
+    if (send_text := getattr(scenario.peer, "send_text", None)) is not None:
+        sends |= {f"a text of {text[:8]!r}...": partial(send_text, text) for text in _COSTLY_TEXTS}
+
+    async def cpu_time_s(*steps: Callable[[], Awaitable[None]]) -> float:
+        began_s = time.process_time()
+        for step in steps:
+            await step()
+        return time.process_time() - began_s
+
+    limit_s = MESSAGE_CPU_S_MAX + MESSAGE_CPU_FACTOR_MAX * await cpu_time_s(scenario.deliver)
+    for what, send in sends.items():
+        used_s = await cpu_time_s(send, scenario.deliver)
+        assert used_s < limit_s, f"{what} took {used_s:.1f} s of CPU time: parse it in one pass, or limit it"
+
+
 class SourceConformance:
     """The conformance tests for a source.
 
@@ -126,7 +155,8 @@ class SourceConformance:
     def test_a_bad_record_and_a_slow_peer(self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any) -> None:
         """A bad record is stored or reported as bad quality. Neither it nor a slow peer stops the source.
 
-        The message of `send_costly` is rejected with little memory.
+        The message of `send_costly` is rejected with little memory. Neither it nor those of `send_text` take
+        much CPU time, during which the node could do nothing else.
         """
 
         async def test(scenario: _Scenario) -> None:
@@ -149,6 +179,7 @@ class SourceConformance:
                 if (send_costly := getattr(peer, "send_costly", None)) is not None:
                     await _check_memory(send_costly, lambda: len(refused) + run.counters["failures"])
                     await scenario.deliver()
+                await _check_cpu_time(scenario)
                 await scenario.check(has_gap=False)
 
         run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
