@@ -5,6 +5,7 @@ Both use QoS 1, and support MQTT 5 and 3.1.1.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import itertools
@@ -21,6 +22,7 @@ from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import has_placeholder, name_for, payload_of
 from meshfold_connectors.mqtt_connection import PORTS, Broker, Message, MqttConnection
 from meshfold_connectors.mqtt_retained import RetainedBarrier
+from meshfold_connectors.mqtt_status import StatusTopic
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Publication, TopicFilter
 from meshfold_core.concurrency.scope import Scope
@@ -29,7 +31,7 @@ from meshfold_core.extras import install_hint
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.connectors.runner import is_cancelled
+from meshfold_mesh.connectors.runner import BACKOFF, OPEN_S, is_cancelled
 
 if TYPE_CHECKING:
     from meshfold_connectors.sparkplug_host import SparkplugHost
@@ -385,6 +387,9 @@ class MqttSink:
     :param topic: the topic to publish to. `{device}` and `{key}` are replaced by those of the event
     :param envelope: send a JSON object with `id`, `device`, `key`, `time` (in ns) and `value`
     :param retain: set the retain flag, so that the broker keeps the last message of each topic
+    :param status_topic: a topic with the retained message `online` while the sink is connected, and `offline`
+        otherwise. That is also its last will, which the broker publishes about 25 s after the node has fallen
+        silent. The sink subscribes to this topic, and corrects a late `offline` of the node before a failover
     :raises ConfigError: if an argument is invalid
     """
 
@@ -395,6 +400,7 @@ class MqttSink:
         topic: str,
         envelope: bool = False,
         retain: bool = False,
+        status_topic: str | None = None,
         password: Secret | None = None,
         tls: Tls | None = None,
         client_id: str | None = None,
@@ -408,22 +414,69 @@ class MqttSink:
         self.publication = Publication([self._broker.server], topic, "/")
         self._envelope = envelope
         self._retain = retain
+        self._status = None if status_topic is None else StatusTopic(status_topic, topic)
         self._scope: Scope | None = None
-        self._is_writing = False
 
     async def open(self, setup: Setup) -> None:
         """See `Sink.open`."""
         scope = self._scope = Scope("mqtt")
-        client_id = self._broker.client_id or setup.client
-        self._connection = MqttConnection(self._broker, setup, client_id, keeps_session=False)
-        scope.defer(self._connection.close)
-        await self._connection.connect()
+        self._setup = setup
+        #: Only one task at a time can wait for the socket.
+        self._using = asyncio.Lock()
+        self._connection = await self._connect()
+        scope.defer(self._disconnect)
         scope.every("keeping alive", 1.0, self._keep_alive)
 
-    def _keep_alive(self) -> None:
-        if not self._is_writing:
-            with contextlib.suppress(OSError):  # The next write raises it.
+    async def _connect(self) -> MqttConnection:
+        setup = self._setup
+        client_id = self._broker.client_id or setup.client
+        connection = MqttConnection(self._broker, setup, client_id, keeps_session=False)
+        try:
+            if self._status is None:
+                await connection.connect()
+            else:
+                await self._status.connect(connection, setup.problems)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    async def _keep_alive(self) -> None:
+        try:
+            async with self._using:
                 self._connection.exchange()
+                if self._status is not None:
+                    await self._status.correct(self._connection)
+        except (OSError, ConfigError) as error:
+            # The node reconnects when the next write fails. A status cannot wait for that.
+            if self._status is not None:
+                await self._reconnect(error)
+
+    async def _reconnect(self, error: Exception) -> None:
+        problems = self._setup.problems
+        async with self._using:
+            self._connection.close()
+        for pause_s in BACKOFF.delays():
+            problems.report(
+                "status", f"its status is offline until it reconnects: {self._setup.describe(error)}"
+            )
+            await asyncio.sleep(pause_s)
+            try:
+                async with asyncio.timeout(OPEN_S):
+                    self._connection = await self._connect()
+            except Exception as failure:  # noqa: BLE001 - the function of a password can raise anything
+                error = failure
+            else:
+                problems.clear("status")
+                return
+
+    async def _disconnect(self) -> None:
+        self._setup.problems.clear("status", stopped=True)
+        try:
+            if self._status is not None:
+                await self._status.end(self._connection)
+        finally:
+            self._connection.close()
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
@@ -438,20 +491,12 @@ class MqttSink:
         ):
             raise Rejected(f"the broker accepts messages of at most {size_max} bytes")
         most = min(UNANSWERED_MAX, getattr(limits, "ReceiveMaximum", UNANSWERED_MAX))
-        self._is_writing = True
-        try:
+        async with self._using:
             for first in range(0, len(messages), most):
                 await self._publish(messages[first : first + most])
-        finally:
-            self._is_writing = False
 
     async def _publish(self, messages: list[tuple[str, bytes]]) -> None:
-        connection = self._connection
-        connection.answers.clear()
-        for topic, payload in messages:
-            connection.client.publish(topic, payload, qos=1, retain=self._retain)
-        await connection.until(lambda: len(connection.answers) == len(messages))
-        for (code,) in connection.answers.values():
+        for code in await self._connection.publish(messages, retain=self._retain):
             if code.value in _TOPIC_ERRORS and not has_placeholder(self._topic):
                 fix = "check the topic and the broker's access rules"
                 raise ConfigError(f"the broker rejects {self._topic}: {code}", fix=fix, item="topic")

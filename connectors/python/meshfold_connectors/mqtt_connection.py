@@ -144,6 +144,8 @@ class MqttConnection:
         self.had_session: bool | None = None
         #: what the broker says about its limits
         self.limits: Properties | None = None
+        #: whether `close` lets the broker publish a will
+        self.has_will = False
         self._packets = 0
         self._ended = ""
 
@@ -193,6 +195,11 @@ class MqttConnection:
     ) -> None:
         self._on_answer(client, data, number, [code], more)
 
+    def set_will(self, topic: str, payload: bytes) -> None:
+        """Let the broker publish and retain a message when the connection ends. Call it before `connect`."""
+        self.client.will_set(topic, payload, qos=1, retain=True)
+        self.has_will = True
+
     async def connect(self) -> None:
         """Connect, and wait until the broker has accepted that."""
         await self.open_socket()
@@ -217,6 +224,14 @@ class MqttConnection:
         """Send CONNECT, and wait until the broker has accepted it."""
         self.client.on_socket_register_write = None
         await self.until(lambda: self.had_session is not None)
+
+    async def publish(self, messages: list[tuple[str, bytes]], *, retain: bool) -> list[ReasonCode]:
+        """Publish payloads on their topics with QoS 1, and return the broker's response to each."""
+        self._check(0)
+        self.answers.clear()
+        numbers = [self.client.publish(topic, data, qos=1, retain=retain).mid for topic, data in messages]
+        await self.until(lambda: all(number in self.answers for number in numbers))
+        return [self.answers[number][0] for number in numbers]
 
     async def until(self, condition: Callable[[], object]) -> None:
         """Exchange packets until a condition is true."""
@@ -279,6 +294,9 @@ class MqttConnection:
         """Disconnect, without waiting."""
         connection = self.client.socket()
         if connection is not None:
-            with contextlib.suppress(OSError):
-                self.client.disconnect()
+            # The broker discards the will if it gets DISCONNECT.
+            if not self.has_will:
+                with contextlib.suppress(OSError):
+                    self.client.disconnect()
             connection.close()
+        self._ended = self._ended or "is not connected"

@@ -21,6 +21,7 @@ async def opened(
     *,
     is_probe: bool = False,
     saved: list[bytes | None] | None = None,
+    client: str = "meshfold-tested",
 ) -> AsyncGenerator[Any]:
     """Yield what `open` returns. The offsets that it saves are added to `saved`."""
 
@@ -29,9 +30,7 @@ async def opened(
             saved.append(offset)
 
     try:
-        yield await connector.open(
-            Setup("tested", "meshfold-tested", route, offset, is_probe, save_offset=save)
-        )
+        yield await connector.open(Setup("tested", client, route, offset, is_probe, save_offset=save))
     finally:
         await connector.close()
 
