@@ -15,13 +15,15 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from paho.mqtt import client as paho
-from paho.mqtt.enums import CallbackAPIVersion
+from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.mqtt_packet_ids import PacketIds
+from meshfold_connectors.mqtt_properties import split_properties
+from meshfold_connectors.topics import Server
 from meshfold_core.concurrency.tasks import uninterrupted, wait_for_event
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Secret, Setup
@@ -35,6 +37,7 @@ KEEP_ALIVE_S: Final = 15
 IN_FLIGHT_MAX: Final = 2048
 RECEIVED_BYTES_MAX: Final = 16 * 1024 * 1024
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
+_QOS_BITS: Final = 0b110
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +56,12 @@ class Broker:
             )
         if self.password is not None and self.endpoint.user is None:
             raise ConfigError("a password needs a user", fix="write mqtt://USER@HOST", item="url")
+
+    @property
+    def server(self) -> Server:
+        """Its address. The two standard ports of one host are taken to belong to one broker."""
+        server = Server.at("mqtt", self.endpoint)
+        return server._replace(port=PORTS["mqtt"]) if server.port == PORTS["mqtts"] else server
 
 
 class Message(NamedTuple):
@@ -80,6 +89,21 @@ class _ClosingSocket(ssl.SSLSocket):
             raise
 
 
+class _Client(paho.Client):
+    """Leaves the properties of messages to `split_properties`. paho has no public hook for that."""
+
+    #: those of the message that is being delivered
+    user_properties: list[tuple[str, str]] | None = None
+
+    def _handle_publish(self) -> MQTTErrorCode:
+        if self._protocol == paho.MQTTv5:
+            received = self._in_packet
+            has_id = bool(received["command"] & _QOS_BITS)
+            packet, self.user_properties = split_properties(bytes(received["packet"]), has_id=has_id)
+            received["packet"] = bytearray(packet)
+        return super()._handle_publish()
+
+
 class MqttConnection:
     """One connection. Its methods raise `OSError` once it is closed.
 
@@ -90,7 +114,7 @@ class MqttConnection:
         self._broker = broker
         self._keeps_session = keeps_session
         self.is_v5 = broker.version == "5"
-        client = self.client = paho.Client(
+        client = self.client = _Client(
             CallbackAPIVersion.VERSION2,
             client_id,
             clean_session=None if self.is_v5 else not keeps_session,
@@ -120,6 +144,8 @@ class MqttConnection:
         self.had_session: bool | None = None
         #: what the broker says about its limits
         self.limits: Properties | None = None
+        #: whether `close` lets the broker publish a will
+        self.has_will = False
         self._packets = 0
         self._ended = ""
 
@@ -144,7 +170,6 @@ class MqttConnection:
         self._ended = self._ended or f"closed the connection{reason}"
 
     def _on_message(self, client: object, data: object, message: paho.MQTTMessage) -> None:
-        properties = getattr(message.properties, "UserProperty", None)
         self.messages.append(
             Message(
                 message.topic,
@@ -153,7 +178,7 @@ class MqttConnection:
                 message.qos,
                 message.retain,
                 message.dup,
-                properties,
+                self.client.user_properties,
                 message.qos > 0 and not message.dup and self._packet_ids.has_skipped(message.mid),
             )
         )
@@ -169,6 +194,11 @@ class MqttConnection:
         self, client: object, data: object, number: int, code: ReasonCode, more: Properties
     ) -> None:
         self._on_answer(client, data, number, [code], more)
+
+    def set_will(self, topic: str, payload: bytes) -> None:
+        """Let the broker publish and retain a message when the connection ends. Call it before `connect`."""
+        self.client.will_set(topic, payload, qos=1, retain=True)
+        self.has_will = True
 
     async def connect(self) -> None:
         """Connect, and wait until the broker has accepted that."""
@@ -194,6 +224,14 @@ class MqttConnection:
         """Send CONNECT, and wait until the broker has accepted it."""
         self.client.on_socket_register_write = None
         await self.until(lambda: self.had_session is not None)
+
+    async def publish(self, messages: list[tuple[str, bytes]], *, retain: bool) -> list[ReasonCode]:
+        """Publish payloads on their topics with QoS 1, and return the broker's response to each."""
+        self._check(0)
+        self.answers.clear()
+        numbers = [self.client.publish(topic, data, qos=1, retain=retain).mid for topic, data in messages]
+        await self.until(lambda: all(number in self.answers for number in numbers))
+        return [self.answers[number][0] for number in numbers]
 
     async def until(self, condition: Callable[[], object]) -> None:
         """Exchange packets until a condition is true."""
@@ -256,6 +294,9 @@ class MqttConnection:
         """Disconnect, without waiting."""
         connection = self.client.socket()
         if connection is not None:
-            with contextlib.suppress(OSError):
-                self.client.disconnect()
+            # The broker discards the will if it gets DISCONNECT.
+            if not self.has_will:
+                with contextlib.suppress(OSError):
+                    self.client.disconnect()
             connection.close()
+        self._ended = self._ended or "is not connected"
