@@ -129,7 +129,7 @@ pub struct Input {
     pub parents: Vec<EventId>,
     /// What the event records as its parents instead. `parents` still determines its trace and its taints.
     pub parent_ranges: Option<Vec<ParentRange>>,
-    /// The taints and labels of the parents that the caller has, which the graph may not retain.
+    /// What it inherits from the parents that the caller has, which the graph may not retain.
     pub inherited: Inherited,
     /// Taints of the event itself. Those of its parents are added.
     pub taints: u64,

@@ -1,8 +1,9 @@
-"""An event inherits the taints and labels of its parents, whether or not the graph still retains them."""
+"""An event inherits taints, labels and a correlation id, whether or not the graph retains its parents."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ WAYS: dict[str, Publish] = {
 
 
 def personal_frame(graph: mf.Graph, newer: int) -> mf.Event[int]:
-    frame = graph.publish(FRAMES, 0, taints=["TRUST_UNVERIFIED"], labels=["personal"])
+    frame = graph.publish(FRAMES, 0, taints=["TRUST_UNVERIFIED"], labels=["personal"], correlation="visit-7")
     graph.publish_many(FRAMES, range(newer))
     return frame
 
@@ -33,6 +34,19 @@ def test_a_parent_of_any_age_and_graph_passes_on_its_taints_and_labels(way: str,
         for source in (graph, other):
             result = WAYS[way](graph, personal_frame(source, newer))
             assert (result.taints, result.labels) == (["TRUST_UNVERIFIED"], ["personal"])
+            assert result.correlation == "visit-7"
+
+
+@pytest.mark.parametrize("by_id", [False, True])
+def test_the_correlation_id_is_inherited_unless_two_parents_have_different_ones(by_id: bool) -> None:
+    with mf.Graph() as graph:
+        for ids in product((None, "a", "b"), repeat=3):
+            events = [graph.publish(FRAMES, 0, correlation=correlation) for correlation in ids]
+            parents = [event.id if by_id else event for event in events]
+            given = set(ids) - {None}
+            expected = given.pop() if len(given) == 1 else None
+            assert graph.publish(RESULTS, 1, parents=parents).correlation == expected
+            assert graph.publish(RESULTS, 1, parents=parents, correlation="own").correlation == "own"
 
 
 def test_the_id_of_a_retained_parent_adds_to_the_labels_of_the_event() -> None:
@@ -65,3 +79,4 @@ def test_a_guarded_write_inherits_from_a_parent_that_is_gone_when_it_is_sent() -
         graph.writes.scheduler().run()
         assert write.sent is not None
         assert "TRUST_UNVERIFIED" in write.sent.taints and write.sent.labels == ["personal"]
+        assert write.sent.correlation == "visit-7"

@@ -92,9 +92,11 @@ fn set_parents(input: &mut Input, parents: &Bound<'_, PyAny>) -> PyResult<()> {
 }
 
 /// Read a result of `inherited_from`.
-fn add_inherited(input: &mut Input, pair: &Bound<'_, PyAny>) -> PyResult<()> {
-    let taints = taint_bits(pair.py(), &pair.get_item(0)?)?;
-    let labels = texts(pair.py(), &pair.get_item(1)?, "labels")?;
+fn add_inherited(input: &mut Input, parts: &Bound<'_, PyAny>) -> PyResult<()> {
+    let taints = taint_bits(parts.py(), &parts.get_item(0)?)?;
+    let labels = texts(parts.py(), &parts.get_item(1)?, "labels")?;
+    let correlation: Option<String> = of("correlation", &parts.get_item(2)?)?;
+    (input.inherited.correlation).add(correlation.map(Arc::from).as_ref());
     input.inherited.add(taints, &labels);
     Ok(())
 }

@@ -37,9 +37,11 @@ pub(crate) fn parent_ranges<'py>(
     Ok((rows.collect::<PyResult<_>>()?, whole))
 }
 
-/// Return the taints and the labels that an event inherits from these parents. An id adds none.
+/// Return the taints, the labels and the correlation id that an event inherits from these parents. An id adds none.
 #[pyfunction]
-pub(crate) fn inherited_from(parents: Vec<Bound<'_, PyAny>>) -> (Vec<&'static str>, Vec<String>) {
+pub(crate) fn inherited_from(
+    parents: Vec<Bound<'_, PyAny>>,
+) -> (Vec<&'static str>, Vec<String>, Option<String>) {
     let mut all = Inherited::default();
     for parent in &parents {
         if let Ok(event) = parent.cast::<Event>() {
@@ -48,5 +50,10 @@ pub(crate) fn inherited_from(parents: Vec<Bound<'_, PyAny>>) -> (Vec<&'static st
     }
     let bits = (0..TAINTS.len()).filter(|bit| all.taints & (1 << bit) != 0);
     let labels = all.labels.iter().map(ToString::to_string);
-    (bits.map(|bit| TAINTS[bit]).collect(), labels.collect())
+    let correlation = all.correlation.agreed().map(|id| id.to_string());
+    (
+        bits.map(|bit| TAINTS[bit]).collect(),
+        labels.collect(),
+        correlation,
+    )
 }

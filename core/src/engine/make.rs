@@ -61,7 +61,7 @@ impl Engine {
                 causality,
                 clock: input.clock.take(),
                 key: input.key.take(),
-                correlation: input.correlation.take(),
+                correlation: (input.correlation.take()).or_else(|| inherited.correlation.agreed()),
                 operator: None,
                 payload_ref: input.payload_ref.take(),
                 guards: std::mem::take(&mut input.guards),
@@ -188,12 +188,13 @@ impl Engine {
         taint::normalize(self.inherit(input).1.taints)
     }
 
-    /// Return the parents in the form that an event stores, and their taints and labels together with its own.
+    /// Return the parents in the form that an event stores, and what it inherits together with its own taints and labels.
     fn inherit(&mut self, input: &Input) -> (Vec<ParentRange>, Inherited) {
         let mut ranges = Vec::new();
         let mut all = Inherited {
             taints: input.taints,
             labels: input.labels.clone(),
+            correlation: input.inherited.correlation.clone(),
         };
         all.add(input.inherited.taints, &input.inherited.labels);
         for id in &input.parents {

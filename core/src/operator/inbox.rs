@@ -96,6 +96,10 @@ pub struct Further {
     pub taints: u64,
     /// Further labels.
     pub labels: Vec<Arc<str>>,
+    /// The correlation id of the further parents, for a tick that has none. The format of a checkpoint has no place
+    /// for it.
+    #[serde(skip)]
+    pub correlation: Option<Arc<str>>,
 }
 
 impl Emit {
@@ -110,6 +114,7 @@ impl Emit {
             return self.payload;
         };
         item.mark(further.taints);
+        item.correlation = item.correlation.take().or(further.correlation);
         for label in further.labels {
             if !item.labels.contains(&label) {
                 item.labels.push(label);

@@ -1,4 +1,4 @@
-"""What application code publishes on a node inherits the taints and labels of its inputs."""
+"""What application code publishes on a node inherits the taints, labels and correlation id of its inputs."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ LIVE = mf.route("camera/door/live", int)
 RESULTS = mf.route("office/door/results", str, retention="1d")
 COPIES = mf.route("office/door/copies", str, retention="1d")
 LATEST = mf.route("office/door/latest", int, latest=True)
-PERSONAL: dict[str, Any] = {"taints": ["TRUST_UNVERIFIED"], "labels": ["personal"]}
+PERSONAL: dict[str, Any] = {"taints": ["TRUST_UNVERIFIED"], "labels": ["personal"], "correlation": "visit-7"}
+NOTHING: dict[str, Any] = {"taints": [], "labels": [], "correlation": None}
 
 
 def metadata(event: mf.Event[Any]) -> dict[str, Any]:
-    return {"taints": event.taints, "labels": event.labels}
+    return {"taints": event.taints, "labels": event.labels, "correlation": event.correlation}
 
 
 async def results_of(node: mf.Node) -> dict[str, dict[str, Any]]:
@@ -54,8 +55,26 @@ async def test_every_kind_of_handler_passes_on_taints_and_labels(simulated_mesh:
     await simulated_mesh.advance(5)
     assert await results_of(camera) == {
         **dict.fromkeys(["batch", "append", "append parent", "parent", "id", "thread 1", "live"], PERSONAL),
-        **{name: {"taints": [], "labels": []} for name in ["other parent", "no parent", "thread 2"]},
+        **dict.fromkeys(["other parent", "no parent", "thread 2"], NOTHING),
     }
+
+
+async def test_a_handler_passes_on_no_correlation_id_if_its_events_have_several(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    camera, office = await simulated_mesh.start("camera", "office")
+
+    @office.on(STORED, batch=2, linger="1s")
+    async def batch(events: list[mf.Event[int]]) -> None:
+        await office.publish(RESULTS, "both")
+        await office.publish(RESULTS, "first", parents=events[:1])
+        await office.publish(RESULTS, "own", correlation="report-1")
+
+    for correlation in ("visit-7", "visit-8"):
+        await camera.publish(STORED, 1, correlation=correlation)
+    await simulated_mesh.advance(5)
+    ids = {event.value: event.correlation for event in await camera.history(RESULTS)}
+    assert ids == {"both": None, "first": "visit-7", "own": "report-1"}
 
 
 async def test_a_worker_passes_on_the_taints_and_labels_of_its_job(simulated_mesh: SimulatedMesh) -> None:
@@ -116,7 +135,7 @@ async def test_a_pipeline_takes_what_a_handler_publishes_for_a_recomputed_result
 
     await camera.publish(STORED, 1, taints=["STATE_RECOMPUTED", "STATE_PARTIAL"])
     await simulated_mesh.advance(5)
-    assert await results_of(camera) == {"copy": {"taints": ["STATE_PARTIAL"], "labels": []}}
+    assert await results_of(camera) == {"copy": NOTHING | {"taints": ["STATE_PARTIAL"]}}
 
 
 @pytest.mark.mesh(
@@ -133,7 +152,8 @@ async def test_a_write_request_inherits_on_the_node_of_the_device(simulated_mesh
     async def follow(event: mf.Event[int]) -> None:
         for parents in (None, [event], ()):
             await office.request(zoom, 1, parents=parents)
+        await office.request(zoom, 1, correlation="own")
 
     await camera.publish(STORED, 1, **PERSONAL)
     await simulated_mesh.advance(5)
-    assert list(map(metadata, requests)) == [PERSONAL, PERSONAL, {"taints": [], "labels": []}]
+    assert list(map(metadata, requests)) == [PERSONAL, PERSONAL, NOTHING, PERSONAL | {"correlation": "own"}]

@@ -82,6 +82,7 @@ fn further(
     }
     further.taints = all.taints;
     further.labels = all.labels;
+    further.correlation = all.correlation.agreed();
     let any = further.taints != 0 || !further.labels.is_empty() || !further.parents.is_empty();
     Ok(any.then(|| Box::new(further)))
 }
@@ -305,8 +306,8 @@ impl TickBase {
     /// :param taints: taints besides those of the inputs, such as those of earlier events in the state
     /// :param labels: labels besides those of the inputs
     /// :param parents: earlier events, or their ids, that the value also depends on. An event adds its taints and
-    ///     labels. In a pipeline, prefer events: an id leads to the stored inputs only while the port retains its
-    ///     event
+    ///     labels, and its correlation id if the tick has none. In a pipeline, prefer events: an id leads to the
+    ///     stored inputs only while the port retains its event
     /// :raises `EncodeError`: if the value does not fit the type of the output
     /// :raises `TaintExceeded`: if the taints of the inputs exceed the declared bound of the output
     /// :raises `QueueFull`: if the tick has emitted 1,048,576 values

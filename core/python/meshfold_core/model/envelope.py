@@ -27,7 +27,8 @@ class Envelope(TypedDict, total=False):
     #: events that caused this one, or their ids; the event continues their trace and inherits their taints
     #: and labels. An id passes them on only if the graph retains its event, or a handler is processing it
     parents: Iterable[Event[Any] | str] | None
-    #: an application id that is shared by related events
+    #: an application id that is shared by related events; defaults to that of the parents, unless two of them
+    #: have different ones
     correlation: str | None
     #: names of `Taint`
     taints: Iterable[str] | None

@@ -168,7 +168,6 @@ class Payloads:
             "clock": event.clock,
             "device": event.device,
             "key": event.key,
-            "correlation": event.correlation,
         }
         if event.payload is not None:
             return self._graph.publish(sink, event.value, **envelope)

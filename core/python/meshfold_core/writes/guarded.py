@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from meshfold_core.errors import QueueFull, WiringError
 from meshfold_core.kernel.edge import Edge
+from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
@@ -220,6 +221,7 @@ class Scheduler:
             guards=guards,
             taints=taints,
             labels=write.labels,
+            correlation=write.correlation,
         )
         sent.append(event)
         write.sent = event
@@ -235,15 +237,15 @@ class Scheduler:
             "outcome": why,
             "attempts": write.attempts,
         }
-        parents = [*write.parents, *([write.sent.id] if write.sent is not None else [])]
-        taints = ["SCHED_EXPIRED", *write.taints]
-        self._graph.publish(
-            debug_route(write.target), told, parents=parents, taints=taints, labels=write.labels
-        )
+        envelope: Envelope = {
+            "parents": [*write.parents, *([write.sent.id] if write.sent is not None else [])],
+            "taints": ["SCHED_EXPIRED", *write.taints],
+            "labels": write.labels,
+            "correlation": write.correlation,
+        }
+        self._graph.publish(debug_route(write.target), told, **envelope)
         if write.dead_letter is not None:
-            self._graph.publish(
-                write.dead_letter, write.value, parents=parents, taints=taints, labels=write.labels
-            )
+            self._graph.publish(write.dead_letter, write.value, **envelope)
 
     def snapshot(self) -> SchedulerSnapshot:
         """Return the waiting writes, each with the guards that do not hold in the next epoch."""

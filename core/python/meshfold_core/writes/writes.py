@@ -179,14 +179,14 @@ class Writes:
             the first epoch after its backoff. The last attempt is also followed by a backoff before the write
             fails
         :param dead_letter: receives the value if it expires or is never acknowledged
-        :param parents: the events that caused the write. It inherits their taints and labels
+        :param parents: the events that caused the write. It inherits their taints, labels and correlation id
         :raises EncodeError: if the value does not match the schema
         :raises QueueFull: if 2048 writes are waiting
         :raises WiringError: if `retry` allows several attempts and there is no `ack_route`,
             or if it has a `then`
         """
         parents = list(parents or ())
-        taints, labels = inherited_from(parents)
+        taints, labels, correlation = inherited_from(parents)
         return self.scheduler().put(
             target,
             value,
@@ -202,6 +202,7 @@ class Writes:
             parents=[parent if isinstance(parent, str) else parent.id for parent in parents],
             taints=taints,
             labels=labels,
+            correlation=correlation,
         )
 
     def persist(self, store: Keyspace, *routes: Route[Any]) -> int:
@@ -209,7 +210,7 @@ class Writes:
 
         After this call, a write is on disk when `publish` returns, and a graph with the same name resumes it
         after a restart. A write that may have been sent before a crash is sent again, tainted
-        DELIVERY_DUPLICATED. The epoch is stored too.
+        DELIVERY_DUPLICATED. The epoch is stored too, but not the correlation id of a write.
 
         :param routes: the routes of stored writes that the graph does not know yet
         :raises WiringError: if writes are waiting already, or a stored write uses an unknown route

@@ -44,13 +44,13 @@ class CurrentInputs:
         """The options of `publish` for an event that these events have caused."""
         added: dict[str, object] = {}
         events = self.events
-        taints, labels = inherited_from(events)
+        taints, labels, correlation = inherited_from(events)
         if events and events[0].route.is_durable:
             added["_parent_ranges"], is_whole = parent_ranges(events)
             if not is_whole:
                 taints.append(Taint.LINEAGE_TRUNCATED)
-        if taints or labels:
-            added["_inherited"] = taints, labels
+        if taints or labels or correlation is not None:
+            added["_inherited"] = taints, labels, correlation
         return added
 
 
@@ -67,8 +67,11 @@ def with_current_inputs(envelope: Envelope) -> Envelope:
     return cast("Envelope", {**envelope, **inputs.envelope})
 
 
-def inherited(parents: Iterable[Event[Any] | str] | None) -> tuple[list[str], list[str]]:
-    """Return the taints and labels of some parents, or for None those of the inputs of the calling code."""
+def inherited(parents: Iterable[Event[Any] | str] | None) -> tuple[list[str], list[str], str | None]:
+    """Return the taints, the labels and the correlation id that some parents pass on.
+
+    :param parents: None stands for the inputs of the calling code
+    """
     if parents is not None:
         return inherited_from(_resolve(parents))
     inputs = _CURRENT.get()

@@ -330,7 +330,7 @@ class Node:
         Events are published in call order, unless a call has to wait because of backpressure. Concurrent
         calls share one disk write. An event without `parents` continues the active OpenTelemetry span. If a
         handler of a durable route publishes it, its parents are the events of that call. In any handler, and
-        in the `with` block of a job, it inherits the taints and labels of the input.
+        in the `with` block of a job, it inherits the taints, the labels and the correlation id of the input.
 
         :param until: the acknowledgement level to wait for on a durable route: `local`, `broker`, `processed`
             or `replicated`. See `Publisher.reached`.
@@ -363,7 +363,7 @@ class Node:
         reader drops it as a duplicate. The same `producer` on another node is another producer.
 
         Unlike `publish`, it bypasses the local graph. The events reach only readers of the store. They get
-        parents, taints and labels as in `publish`. An empty batch only declares the route.
+        parents, taints, labels and a correlation id as in `publish`. An empty batch only declares the route.
 
         If any event has a `time`, each device in the batch is an origin of its `producer`, or else of its
         `principal` or of this node, and windows wait for it. Otherwise it holds no result back.
@@ -1022,7 +1022,7 @@ class Node:
         :param node: the name of the owner, if several nodes share the route
         :param token: the fencing token of a leadership, if the route is shared with a fence
         :param key: the partition key of the event. Like `time`, `correlation` and `parents`, it has the same
-            meaning as in `Graph.publish`. The event inherits taints and labels as in `publish`
+            meaning as in `Graph.publish`. The event inherits from its parents as in `publish`
         :param traceparent: a W3C trace context that the event continues, within this site
         :raises Exception: the exception that the device raised in time, with its class and message as in
             `call`

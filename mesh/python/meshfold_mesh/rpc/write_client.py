@@ -147,18 +147,19 @@ class WriteClient:
         time: int | None,
         correlation: str | None,
         parents: Iterable[Event[Any] | str],
-        inherited: tuple[list[str], list[str]],
+        inherited: tuple[list[str], list[str], str | None],
         traceparent: str | None = None,
     ) -> WriteResponse[T]:
         """Send a write request to the owner of `r`. See `Node.request`.
 
-        :param inherited: the taints and the labels of the event
+        :param inherited: the taints, the labels and the correlation id that its parents pass on
         """
         check_request_route(r)
         if time is not None and not TIME_NS_MIN <= time <= TIME_NS_MAX:
             raise WiringError(f"the time {time} ns has more than 64 bits", item="time")
         data = r.encode_value(value)
         check_size("the request", len(data), VALUE_BYTES_MAX, "publish it, and send its event's id", r.text)
+        taints, labels, inherited_correlation = inherited
         write = Write(
             schema=r.schema.id,
             value=data,
@@ -167,13 +168,13 @@ class WriteClient:
             grants=[grant.raw for grant in self._me.grants.values()],
             key=key,
             time=time,
-            correlation=correlation,
+            correlation=inherited_correlation if correlation is None else correlation,
             traceparent=traceparent and traceparent[:55],
             parents=[parent if isinstance(parent, str) else parent.id for parent in parents]
             if parents
             else [],
-            taints=inherited[0],
-            labels=inherited[1],
+            taints=taints,
+            labels=labels,
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
         )

@@ -94,8 +94,8 @@ class Job(Generic[T]):
     the queue for another attempt, and `Rejected` makes it a dead letter. Only the first outcome of a job
     counts. The lease lasts as long as the program holds this object and its node is alive.
 
-    Inside the block, the job is the parent of what `Node.publish` publishes, which inherits its taints and
-    labels.
+    Inside the block, the job is the parent of what `Node.publish` publishes, which inherits its taints,
+    labels and correlation id.
     """
 
     def __init__(self, lease: Lease, results: Route[Any] | None) -> None:

@@ -204,9 +204,7 @@ class DeviceRunner(Edge):
 
     def _report(self, request: Event[Any], result: object) -> None:
         if self.is_open and not (result is None and self._shadow.binding.fire_and_forget):
-            self._shadow.report(
-                result, cause=request, key=request.key, device=request.device, correlation=request.correlation
-            )
+            self._shadow.report(result, cause=request, key=request.key, device=request.device)
 
     def _fail(self, run: _Run, request: Event[Any], error: Exception) -> None:
         if not isinstance(error, Rejected):
