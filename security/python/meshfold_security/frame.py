@@ -93,6 +93,19 @@ class Header(NamedTuple):
         flags, kind, *fields, suite, key_epochs = self
         return _FORM.pack(b"MF", 1, flags, suite, kind, *fields, key_epochs, 0)
 
+    def check_length(self, frame: bytes, tail_bytes: int) -> None:
+        """Check that a frame is as long as this header says.
+
+        :param tail_bytes: the size of its payload section, or of the digest in its place
+        :raises FrameRejected: with reason `short` or `ext`
+        """
+        signed = SIGNATURE_BYTES if self.flags & Flags.SIG else 0
+        expected = HEADER_BYTES + self.meta_len + tail_bytes + signed
+        if len(frame) < expected:
+            raise FrameRejected("short", f"{len(frame)} of {expected} bytes")
+        if len(frame) > expected:
+            raise FrameRejected("ext", f"{len(frame) - expected} bytes too many")
+
     @classmethod
     def parse(cls, frame: bytes) -> Header:
         """Parse the header of a frame.

@@ -540,12 +540,7 @@ class Opener(ForkGuarded):
         if header.kind is FrameKind.CHUNK and form != "d":
             raise FrameRejected("kind", "a chunk on the metadata subject")
         tail = header.payload_len if form == "d" else (DIGEST_BYTES if header.payload_len else 0)
-        signed = SIGNATURE_BYTES if header.flags & Flags.SIG else 0
-        expected = HEADER_BYTES + header.meta_len + tail + signed
-        if len(frame) < expected:
-            raise FrameRejected("short", f"{len(frame)} of {expected} bytes")
-        if len(frame) > expected:
-            raise FrameRejected("ext", f"{len(frame) - expected} bytes too many")
+        header.check_length(frame, tail)
         middle = HEADER_BYTES + header.meta_len
         return frame[HEADER_BYTES:middle], frame[middle : middle + tail], frame[middle + tail :]
 

@@ -140,6 +140,13 @@ class HistoryGaps(msgspec.Struct, array_like=True):
         count, min_ns, max_ns = self.unusable.get(event.route.text, (0, event.time, event.time))
         self.unusable[event.route.text] = count + 1, min(min_ns, event.time), max(max_ns, event.time)
 
+    def is_missing(self, route: Route[Any], header: Header) -> bool:
+        """Return whether the events that a header names lie in a gap between two others of their run."""
+        spans = self.runs.get(route.text, {}).get(header.sender_tag + header.incarnation, ())
+        before = sum(span.last_seq < header.first_seq for span in spans)
+        after = sum(span.first_seq >= header.first_seq + header.n_events for span in spans)
+        return min(header.n_events, before, after) > 0 and before + after == len(spans)
+
     def offset(self) -> ReaderOffset:
         """Return an offset with which a reader drops the recorded events as duplicates."""
         offset = ReaderOffset()

@@ -111,8 +111,8 @@ class LocalScanner(Scanner):
                     after = page.last
                     self.on_progress()
                     for _ in range(page.damaged):
-                        # The sequence numbers of the producer then show a gap.
                         self.refusals.reject("batch", self.route.text)
+                        self.on_rejected(self.route, base + after, None)
                     for row in page.batches:
                         entry = StreamMessage(base + row.number, row.at_ms * 10**6, "", b"", {}, 0)
                         opened = Opened(

@@ -15,8 +15,10 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.cursor import Cursor
 from meshfold_mesh.log.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.log.history.provisional import WithheldResults, provisional_results
+from meshfold_mesh.log.history.rejected_frames import RejectedFrames
 from meshfold_mesh.log.history.scanner import Scanner
 from meshfold_mesh.log.history.selection import Selection
+from meshfold_mesh.log.ranges import END
 from meshfold_mesh.log.reading.broker_batches import ASK_S
 from meshfold_native import filter_batch
 
@@ -45,10 +47,14 @@ class HistoryReader:
         self._events_left = limit
         self._page_bytes = 0
         self._withheld = WithheldResults(cursor.provisional)
+        self._rejected = RejectedFrames(scanner.route, cursor.seen)
 
     async def run(self, take: TakeEvents) -> list[Gap] | None:
         """Return the gaps, or None if the page is full. It raises the errors of `Node.history`."""
-        return await self._scanner.run(lambda: self._run(take))
+        gaps = await self._scanner.run(lambda: self._run(take))
+        if gaps is None:
+            self._rejected.flush(self._cursor.ranges[0][0] if self._cursor.ranges else END)
+        return gaps
 
     async def _run(self, take: TakeEvents) -> list[Gap] | None:
         cursor = self._cursor
@@ -96,6 +102,7 @@ class HistoryReader:
         cursor = self._cursor
         offset = cursor.seen.offset()
         self._scanner.on_unreadable = cursor.seen.record_unreadable
+        self._scanner.on_rejected = self._rejected.record
         self._scanner.on_gaps = self._record_gaps
         is_whole = True
         async with self._scanner.read(index, plan, offset) as batches:
@@ -122,6 +129,7 @@ class HistoryReader:
         """Return whether all provisional results fit into the page."""
         span = self._cursor.provisional
         self._scanner.on_unreadable = lambda *_: None
+        self._scanner.on_rejected = lambda *_: None
         self._scanner.on_gaps = None
         events = await provisional_results(self._scanner, index, self._selection, span)
         count = 0
@@ -182,6 +190,7 @@ class HistoryReader:
                 cursor.seen.record_skipped(block, expired_seq)
             elif is_whole and summary.generation == index.generation and not scanner.since_ns:
                 cursor.seen.record_expected(block)
+        self._rejected.flush(END)
         gaps = list(filter(self._selection.touches, cursor.seen.gaps(index.states, scanner.since_ns)))
         if not (index.route.placeholders or index.route.local) and any(gap.reason == "lost" for gap in gaps):
             # The voters then check the route, so that its producers can refill it.

@@ -1,4 +1,4 @@
-"""The gaps that the producers of a route have reported, such as sources and pipelines."""
+"""The gaps that sequence numbers do not show: those that producers report, and those of rejected frames."""
 
 from __future__ import annotations
 
@@ -75,6 +75,12 @@ class ReportedGaps(msgspec.Struct, array_like=True):
                 self._add(
                     name, msgspec.structs.replace(new, reason="lost", root=b"") if is_of_mirror else new
                 )
+
+    def record_rejection(self, route: str, device: str | None) -> None:
+        """Record that a route lacks events of any time, because a frame was rejected."""
+        name = f"rejected {route}".encode()
+        if name not in self.known:
+            self._add(name, _Reported(route, "lost", None, None, device, None, b""))
 
     def _add(self, name: bytes, new: _Reported) -> None:
         if len(self.known) < GAPS_MAX:

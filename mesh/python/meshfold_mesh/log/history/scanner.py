@@ -54,6 +54,8 @@ class Scanner:
         self.since_ns = 0
         #: called for each frame whose key this node does not get
         self.on_unreadable: Callable[[Route[Any], Header], object] = lambda *_: None
+        #: called for each frame that is rejected, with the number of its entry and its unverified header
+        self.on_rejected: Callable[[Route[Any], int, Header | None], object] = lambda *_: None
         #: if set, it is called for each progress report with gaps
         self.on_gaps: Callable[[Batch], object] | None = None
 
@@ -123,6 +125,7 @@ class Scanner:
         batches.reads_payloads = self.reads_payloads
         batches.reads_gaps = self.on_gaps is not None
         batches.deduplicator.on_unreadable = self._record_unreadable
+        batches.deduplicator.on_rejected = self.on_rejected
         try:
             while not batches.caught_up:
                 batch = await batches.poll(join=False)
@@ -150,11 +153,12 @@ class Scanner:
 
     @contextlib.contextmanager
     def rejecting_malformed(self, batch: Batch) -> Generator[None]:
-        """Count a `DecodeError` as a rejection. The sequence numbers of the producer then show a gap."""
+        """Count a `DecodeError` as a rejection."""
         try:
             yield
         except DecodeError:
             self.refusals.reject("batch", batch.route.text)
+            self.on_rejected(batch.route, batch.seq, None)
 
     def decode(
         self, batch: Batch, indices: Sequence[int], *, superseded: bool = False

@@ -273,7 +273,7 @@ class BrokerBatches:
         try:
             batch = await self._take(frame)
         except FrameRejected as error:
-            self.reject(error.reason, frame.route.text)
+            self._frames.reject(frame, error)
         order.pop()
         deduplicator.advance()
         return replace(batch, is_out_of_order=True) if batch and is_out_of_order else batch
@@ -464,8 +464,11 @@ class BrokerBatches:
                 batch = self._sites.with_offline_max(batch)
             return self._explained(batch and self._sites.for_mirror(batch, crossing))
         except FrameRejected as error:
+            if error.reason != "revoked":
+                self._frames.reject(frame, error)
+                return None
             self.reject(error.reason, route.text)
-            return self._report_revoked(frame, crossing) if error.reason == "revoked" else None
+            return self._report_revoked(frame, crossing)
 
     def _report_revoked(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:
         """Return the gap of a frame that was stored after its revocation, as it is in a refill."""

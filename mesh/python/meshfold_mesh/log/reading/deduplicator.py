@@ -92,6 +92,8 @@ class Deduplicator:
         self.on_forged_key: Callable[[Header], object] | None = None
         #: called for each frame of events whose key this node does not get
         self.on_unreadable: Callable[[Route[Any], Header], object] | None = None
+        #: called for each rejected frame that may have had events, with its entry's number and its header
+        self.on_rejected: Callable[[Route[Any], int, Header | None], object] | None = None
         register_invariants(self)
 
     def check_invariants(self) -> None:

@@ -176,6 +176,8 @@ class StoredFrameOpener:
         header = Header.parse(frame.data)
         payloads &= action is not Action.META_READ
         if not is_for_reader(header, payloads=payloads):
+            # A damaged length must not make a frame look like one without a payload.
+            header.check_length(frame.data, header.payload_len)
             return None
         if is_from_voter(header):
             voter = await self._proofs.voter(route.addr, header.sender_tag)

@@ -19,6 +19,7 @@ from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessag
 from meshfold_mesh.log.entry import events_in, is_progress, unpack
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.home_position import HomeEntry
+from meshfold_security import Header
 from meshfold_security.voucher import Voucher
 
 __all__ = ("TURN_FRAMES", "Crossing", "StoredFrame", "StoredFrames")
@@ -28,6 +29,8 @@ T = TypeVar("T")
 #: Frames and bytes after which other tasks get a turn.
 TURN_FRAMES: Final = 16
 TURN_BYTES: Final = 256 * 1024
+#: The rejections of a writer that has been replaced by another. Its events do not belong to the route.
+_EXCLUDED_WRITER: Final = ("fence", "incarnation")
 
 
 class Crossing(NamedTuple):
@@ -131,12 +134,21 @@ class StoredFrames:
         try:
             result = await take(frame)
         except FrameRejected as error:
-            self._reject(error.reason, frame.route.text)
+            self.reject(frame, error)
             self._frames.clear()
             self._was_read(frame)
             return None
         self._finish_frame()
         return result
+
+    def reject(self, frame: StoredFrame, error: FrameRejected) -> None:
+        """Count a rejected frame, and report that its events may be missing."""
+        self._reject(error.reason, frame.route.text)
+        if self._deduplicator.on_rejected is not None and error.reason not in _EXCLUDED_WRITER:
+            header = None
+            with contextlib.suppress(FrameRejected):
+                header = Header.parse(frame.data)
+            self._deduplicator.on_rejected(frame.route, frame.entry.seq, header)
 
     def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
         """Return the next frames that have arrived, as long as they have events of the last one's route."""
@@ -178,10 +190,10 @@ class StoredFrames:
             self._on_read(frame.route, frame.entry, self._events)
 
     def _unpack(self, entry: StreamMessage) -> None:
+        if (route := self._routes.get(entry.subject.split(".", 4)[-1])) is None:
+            self._reject("route", entry.subject)
+            return
         try:
-            route = self._routes.get(entry.subject.split(".", 4)[-1])
-            if route is None:
-                raise FrameRejected("route", "an entry of another route")
             partitions = self._deduplicator.offset.partitions
             partition = partitions.get(self._routes.given(route).address) if partitions else None
             if partition is not None and not partition.has(route.addr):
@@ -192,7 +204,7 @@ class StoredFrames:
                 self._frames.append(StoredFrame(entry, route, frame))
             self._events = _count_events(frames)
         except FrameRejected as error:
-            self._reject(error.reason, entry.subject)
+            self.reject(StoredFrame(entry, route, b""), error)
 
 
 def _count_events(frames: list[bytes]) -> int:
