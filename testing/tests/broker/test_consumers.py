@@ -189,6 +189,21 @@ async def test_consumers_are_created_once_listed_described_and_deleted(stream: W
     )
 
 
+async def test_a_consumer_continues_with_changed_settings(stream: WireStream) -> None:
+    await stream.fill("s.a", "s.b", "s.b")
+    await stream.consume("c", filter_subjects=["s.a"])
+    changed: dict[str, object] = {"filter_subjects": ["s.b"], "deliver_subject": "inbox.other"}
+    assert backlog(await stream.consume("c", **changed)) == 2
+    stream.client.send("SUB inbox.other 1")
+    assert [(await stream.client.delivery()).subject for _ in range(2)] == ["s.b", "s.b"]
+    assert code(await stream.consume("c", filter_subjects=["s.b"])) == 10013
+    assert code(await stream.consume("c", **changed, idle_heartbeat=10**9)) == 10012
+    assert code(await stream.consume("c", **changed, headers_only=True)) is None
+    await stream.fill("s.a", "s.b")
+    last = await stream.client.delivery()
+    assert (last.subject, last.data) == ("s.b", b"")
+
+
 async def test_impossible_consumers_are_refused(stream: WireStream) -> None:
     cases: list[tuple[dict[str, object], int]] = [
         ({"deliver_subject": "inbox.*"}, 10079),

@@ -108,7 +108,6 @@ async def test_a_call_that_is_not_implemented_is_refused_and_logged(
 ) -> None:
     client = stream.client
     system = await clients.connect(signer=broker.system)
-    await stream.consume("changed")
     answers = [
         await stream.call("INFO"),
         await stream.call("CONSUMER.PAUSE.S.c"),
@@ -118,7 +117,6 @@ async def test_a_call_that_is_not_implemented_is_refused_and_logged(
         await stream.consume("c", durable_name="c"),
         await stream.consume("c", mem_storage=False),
         await stream.consume("c", ack_policy="all"),
-        await stream.consume("changed", headers_only=True),
         await client.ask("s.a", headers=b"NATS/1.0\r\nNats-Expected-Last-Sequence: 0\r\n\r\n"),
         await client.ask("$JS.ACK.S.c.1.1.1.1.0", b"-NAK"),
         await system.ask("$SYS.REQ.SERVER.PING.VARZ"),

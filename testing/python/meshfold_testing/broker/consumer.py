@@ -20,6 +20,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_testing.broker.errors import ApiError
 from meshfold_testing.broker.router import Packet, Router
 from meshfold_testing.broker.store import Record, Stream
 from meshfold_testing.broker.subjects import PatternTree
@@ -83,6 +84,13 @@ class _FlowControl:
         self.request = b""
 
 
+def _tree_of(filters: list[bytes]) -> PatternTree[bytes]:
+    tree: PatternTree[bytes] = PatternTree()
+    for pattern in filters or [b">"]:
+        tree.add(pattern, pattern)
+    return tree
+
+
 class Consumer:
     """A consumer. It begins with `start`.
 
@@ -99,9 +107,7 @@ class Consumer:
         self._loop = asyncio.get_running_loop()
         self._inbox = config.deliver_subject.encode()
         self._filters = config.filters
-        self._wanted: PatternTree[bytes] = PatternTree()
-        for pattern in self._filters or [b">"]:
-            self._wanted.add(pattern, pattern)
+        self._wanted = _tree_of(self._filters)
         self._names = f"{stream.config.name}.{config.name}".encode()
         if config.opt_start_time is None:
             self._next_seq = max(config.opt_start_seq, stream.first_seq, 1)
@@ -122,6 +128,22 @@ class Consumer:
         self._router.watch(self._inbox, self._check_interest)
         if self.config.idle_heartbeat:
             self._heartbeat.start(self.config.idle_heartbeat / 1e9)
+        self._check_interest()
+
+    def update(self, config: ConsumerConfig) -> None:
+        """Continue at the same message with other settings.
+
+        :raises ApiError: if they have another inbox, and a client still subscribes to the present one
+        """
+        inbox = config.deliver_subject.encode()
+        if inbox != self._inbox and self._listened_to:
+            raise ApiError(400, 10013, "consumer name already in use")
+        self._router.unwatch(self._inbox, self._check_interest)
+        self.config = config
+        self._inbox = inbox
+        self._filters = config.filters
+        self._wanted = _tree_of(self._filters)
+        self._router.watch(self._inbox, self._check_interest)
         self._check_interest()
 
     def stop(self) -> None:

@@ -116,13 +116,14 @@ class OpenStream:
         return self.consumers[name]
 
     def create_consumer(self, config: ConsumerConfig) -> Consumer:
-        """Start a consumer, or return the one that has these settings.
+        """Start a consumer, or change the settings of the one with this name.
 
         :raises ApiError: if the settings are rejected
         """
         self._check_consumer(config)
         if existing := self.consumers.get(config.name):
-            _check_unchanged(existing.config, config)
+            _check_update(existing.config, config)
+            existing.update(config)
             return existing
         limit = self.stream.config.max_consumers
         if len(self.consumers) >= (limit if limit > 0 else CONSUMERS_MAX):
@@ -168,16 +169,16 @@ class OpenStream:
             raise ApiError(400, 10094, "consumer delivery policy does not fit its start")
 
 
-def _check_unchanged(old: ConsumerConfig, new: ConsumerConfig) -> None:
+def _check_update(old: ConsumerConfig, new: ConsumerConfig) -> None:
     for field, what in (
         ("deliver_policy", "deliver policy"),
         ("opt_start_seq", "start sequence"),
         ("opt_start_time", "start time"),
         ("ack_policy", "ack policy"),
+        ("idle_heartbeat", "heart beats"),
+        ("flow_control", "flow control"),
     ):
         if getattr(old, field) != getattr(new, field):
             raise ApiError(500, 10012, f"{what} can not be updated")
     if bool(old.deliver_subject) != bool(new.deliver_subject):
         raise ApiError(500, 10012, "can not update between push and pull")
-    if old != new:
-        raise unsupported("changing a consumer")
