@@ -120,3 +120,22 @@ def test_a_missing_event_may_have_set_a_timer_for_any_time_until_its_gap_is_acce
         if at == DAY:
             accept_gaps(consumer.graph, START + at * S)
     assert consumer.results[2:] == [("a", 1, "partial"), ("b", 1), ("a", 1), ("b", 1)]
+
+
+@pytest.mark.parametrize("is_gap_first", [True, False])
+def test_a_timer_is_tainted_for_the_gap_of_any_writer_of_its_key(is_gap_first: bool) -> None:
+    def add(state: KeyState[int], value: int) -> None:
+        if not state.value:
+            state.set_timer(state.time + 10 * S)
+        state.value += value
+
+    consumer = Consumer(lambda pipe: pipe.process(add, 0, on_timer=ring))
+    consumer.publish("a", 0, key="shared")
+    if is_gap_first:
+        consumer.report("a", 5, lost(1, 2))
+    consumer.publish("b", 5, key="shared")
+    if not is_gap_first:
+        consumer.report("a", 5, lost(1, 2))
+    for writer in "ab":
+        consumer.clock(writer, 20)
+    assert consumer.results == [("shared", 2, "partial")]

@@ -109,7 +109,7 @@ mod meshfold_native {
         take_gaps, take_given_times, take_progress, waiting_origins, wants_progress,
     };
     #[pymodule_export]
-    use crate::reports::{Gap, Report, event_gap, replayed_since, report_gaps};
+    use crate::reports::{Gap, Report, event_gap, has_stopped, replayed_since, report_gaps};
     #[pymodule_export]
     use crate::stamps::order_batch_times;
     #[pymodule_export]

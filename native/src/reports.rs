@@ -270,3 +270,10 @@ pub(crate) fn replayed_since(data: &[u8]) -> Option<i64> {
         _ => None,
     })
 }
+
+/// Return whether a report has `Report.stopped`. False if it is malformed.
+#[pyfunction]
+pub(crate) fn has_stopped(data: &[u8]) -> bool {
+    let all = progress::Report::decode(data, (Tag::default(), Tag::default()), None);
+    all.is_some_and(|all| all.iter().any(|progress| progress.news == News::Stopped))
+}

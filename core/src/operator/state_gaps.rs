@@ -49,12 +49,13 @@ impl StateGaps {
     /// Taint an item that is in a gap of its key, or the first after one. Returns whether it is the latter.
     #[inline]
     pub(super) fn check(&mut self, item: &mut Record) -> bool {
-        !self.gaps.is_empty() && self.check_key(item)
+        !self.gaps.is_empty() && self.check_key(item, &[])
     }
 
+    /// Like `check`, for a stage that knows the other writers of the key. Their gaps apply to the same state.
     #[cold]
-    fn check_key(&mut self, item: &mut Record) -> bool {
-        let writers: Vec<_> = item.origin.writers().collect();
+    pub(super) fn check_key(&mut self, item: &mut Record, others: &[WriterId]) -> bool {
+        let writers: Vec<_> = (item.origin.writers().chain(others.iter().copied())).collect();
         let source = Source {
             key: &item.key,
             writers: &writers,
@@ -65,11 +66,7 @@ impl StateGaps {
         } else {
             item.time
         };
-        let found = self.gaps.find(source);
-        let found =
-            found.filter(|(_, gap)| gap.overlaps(item.time.saturating_sub(self.expire), last));
-        let known = self.tainted.get(&item.key).map_or(0, |entry| entry.state);
-        let new = found.filter(|(number, _)| *number > known);
+        let new = self.not_passed(source, item.time.saturating_sub(self.expire), last);
         let new = new.map(|(number, gap)| match gap.until {
             AT_NEXT_EVENT => (*number, gap.since),
             until => (*number, until),
@@ -82,6 +79,18 @@ impl StateGaps {
             self.tainted.touch(&item.key).state = newest;
         }
         item.time > until
+    }
+
+    /// Iterate over the gaps of a key between two times that no item of it has passed, with their numbers.
+    pub(super) fn not_passed(
+        &self,
+        source: Source<'_>,
+        first: i64,
+        last: i64,
+    ) -> impl Iterator<Item = &(u64, Gap)> {
+        let known = self.tainted.get(source.key).map_or(0, |entry| entry.state);
+        let found = self.gaps.find(source);
+        found.filter(move |(number, gap)| *number > known && gap.overlaps(first, last))
     }
 
     /// Stop tainting keys for the gaps that end at or before a time.

@@ -12,6 +12,7 @@
 use serde::Deserialize;
 use serde_json::Value as Config;
 
+use super::gaps::Source;
 use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, Waiting, Watermarks};
 use super::{
@@ -187,10 +188,7 @@ impl WithTime {
             call.origin = self.watermarks.result_origin(&key, due, out);
             call.origin.set_ordered();
         }
-        call.mark(
-            self.watermarks
-                .gap_taints(&key, self.watermarks.floor_of(&key), due),
-        );
+        call.mark(self.timer_taints(&key, due));
         out.emit(call);
         // The item that waits returns with its value in a list.
         let resumed = match waiting {
@@ -202,6 +200,35 @@ impl WithTime {
         };
         out.side(RESUME, resumed);
         self.will_resume = true;
+    }
+
+    /// Taint an item if any writer of its key has a gap that the state has not been tainted for.
+    #[inline]
+    fn check_gaps(&mut self, item: &mut Item) {
+        let (watermarks, key) = (&self.watermarks, item.key.clone());
+        if !self.gaps.gaps.is_empty() {
+            self.gaps.check_key(item, watermarks.sources_of(&key));
+        }
+        // Only the watermarks have the gaps that this stage has found itself.
+        let first = (watermarks.floor_of(&key)).max(item.time.saturating_sub(self.gaps.expire));
+        if watermarks.lasting_gap(&key, first, item.time).is_some() {
+            item.mark(STATE_PARTIAL);
+        }
+    }
+
+    /// Return the taints of a timer for the gaps that no item of its key has been tainted for.
+    fn timer_taints(&self, key: &Key, due: i64) -> u64 {
+        // The gap of one writer can arrive after the later items of another.
+        let source = Source {
+            key,
+            writers: self.watermarks.sources_of(key),
+            is_shared: self.watermarks.is_shared(key),
+        };
+        let first = due.saturating_sub(self.gaps.expire);
+        if !self.gaps.gaps.is_empty() && self.gaps.not_passed(source, first, due).next().is_some() {
+            return STATE_PARTIAL;
+        }
+        (self.watermarks).gap_taints(key, self.watermarks.floor_of(key), due)
     }
 
     /// Return the key of an item that may be tainted, if it is due before that item. Its timers have taints of their own.
@@ -239,7 +266,7 @@ impl WithTime {
     fn call_with(&mut self, mut item: Item, out: &mut Out) {
         let (key, time, behind) = (item.key.clone(), item.time, self.watermarks.clock.behind);
         let is_ordered = self.watermarks.is_ordered(&key, &item.origin);
-        self.gaps.check(&mut item);
+        self.check_gaps(&mut item);
         // The timers of the key depend on the gaps after this item.
         self.watermarks.finalize(&key, time.min(out.arrival()));
         // Without this, it would depend on the time of a progress report whether a timer comes before the value.

@@ -83,6 +83,30 @@ async def test_a_successor_of_the_same_name_is_waited_for(simulated_mesh: Simula
     assert await wait_for_sums(mesh, office, 2) == ["tainted", 6]
 
 
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost outbox", "clean stop"])
+async def test_a_state_that_a_successor_continues_is_tainted_unless_nothing_is_missing(
+    simulated_mesh: SimulatedMesh, is_lost: bool
+) -> None:
+    mesh = simulated_mesh
+    office, truck = await mesh.start("office", "truck-1")
+    office.pipe(FLEET).scan(mf.sum_()).map(int).into(SUMS)
+    await truck.publish(LITRES, 1, until="broker")
+    await mesh.advance(3)
+    if is_lost:
+        with mesh.disconnect("truck-1"):
+            # What it sends before it notices the outage would still arrive.
+            await mesh.advance(20)
+            await truck.publish(LITRES, 2, key="new")
+            mesh.kill(truck)
+    else:
+        await mesh.stop(truck)
+    truck = await mesh.replace("truck-1")
+    for key in (None, "new"):
+        await truck.publish(LITRES, 4, key=key, until="broker")
+    await mesh.advance(3)
+    assert await sums(office) == ([1, "tainted", "tainted"] if is_lost else [1, 5, 4])
+
+
 async def test_a_writer_cannot_retire_another(simulated_mesh: SimulatedMesh) -> None:
     office, truck, thief = await simulated_mesh.start("office", "truck-1", "thief")
     await truck.publish(COPIES, 1, until="broker")

@@ -12,10 +12,11 @@ from typing import Final, NamedTuple
 from testing.tests.differential.link_plan import link_node
 from testing.tests.differential.oracle import INVALID, METERS, Stage
 from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS, delay_s
-from testing.tests.differential.plan import HOME, STEP_S, UNDECLARED, WATCHED_S, Fault, Plan, Reading
+from testing.tests.differential.plan import HOME, STEP_S, UNDECLARED, VICTIM, WATCHED_S, Fault, Plan, Reading
 
+_STATELESS: Final = ("map", "filter", "key_by", "check")
 #: The stages whose results depend only on the rows that are at most `delay_s` away.
-_BOUNDED: Final = ("map", "filter", "key_by", "check", "handler", "join", "lookup", "sample", *TIME_WINDOWS)
+_BOUNDED: Final = (*_STATELESS, "handler", "join", "lookup", "sample", *TIME_WINDOWS)
 #: What the bound for timers allows besides twice their delay and the maximum age.
 _MARGIN_S: Final = 7
 
@@ -41,7 +42,11 @@ def affected(plan: Plan, stages: Sequence[Stage], spans: Iterable[Span]) -> list
     reach_s = sum(map(delay_s, stages)) + 1
     is_bounded = all(stage.kind in _BOUNDED and stage.aggregate not in METERS for stage in stages)
     # The empty windows of a missing reading count only in the stages after them.
-    empty_s = sum(stage.expire_s for stage in stages[:-1] if stage.is_outer)
+    # Those after a tainted result of an earlier stage are tainted themselves.
+    has_tainted_input = any(stage.kind not in _STATELESS for stage in stages[:-1])
+    empty_s = sum(
+        stage.expire_s for stage in (stages if has_tainted_input else stages[:-1]) if stage.is_outer
+    )
     # One state has all open buckets of a key.
     before_s = inf if any(stage.kind == "buckets" for stage in stages) else reach_s
     return [
@@ -104,7 +109,7 @@ def gaps(plan: Plan) -> Iterator[Span]:
         elif step.what in ("lose", "retire", "replace", "restore"):
             images = (own.at_s for own in plan.frame if isinstance(own, Fault) and own.what == "image")
             since_s = _proven_s(plan, step.who, next(images, step.at_s))
-            if step.what == "restore" and any(stage.kind == "lookup" for stage in plan.stages):
+            if step.what in ("replace", "restore") and any(stage.kind == "lookup" for stage in plan.stages):
                 # The device may also have lost versions of its table, whose age is unbounded.
                 yield Span(step.who, 0, inf)
             yield Span(None if plan.layout == "source" else step.who, since_s, step.at_s + plan.slack_s)
@@ -115,9 +120,12 @@ def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
     has_join = any(stage.kind == "join" for stage in stages)
     for device in plan.clocks if is_shared(plan, stages) or has_join else ():
         begin_s, end_s = _outage(plan, device)
-        known_s: dict[tuple[int, str | None], float] = {}
+        replaced = (own for own in plan.frame if isinstance(own, Fault) and own[1:] == ("replace", device))
+        replaced_s = next((fault.at_s for fault in replaced), inf)
+        known_s: dict[tuple[int, str | None, bool], float] = {}
         for own in _readings(plan, device):
-            origin = own.side, own.key if plan.layout != "fleet" else None
+            # A successor is another writer.
+            origin = own.side, own.key if plan.layout != "fleet" else None, own.at_s >= replaced_s
             stored_s = end_s if begin_s - plan.slack_s <= own.at_s < end_s else own.at_s
             if not is_shared(plan, stages) and plan.layout == "fleet":
                 # The device announces its backlog on both routes before it sends any.
@@ -127,9 +135,30 @@ def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
 
 
 def never_announced(plan: Plan) -> Iterator[Span]:
-    """Yield the readings that were lost before their origin had stored anything."""
+    """Yield the readings that were lost before their origin had stored anything, or anything of their key."""
     if plan.loss in ("retire", "replace", "restore"):
         yield from (gap for gap in gaps(plan) if gap.since_s == -inf)
+    # Without a device, only a stored reading says that a key belongs to a writer.
+    if plan.layout != "fleet":
+        lost = _lost(plan)
+        stored = set[tuple[int, str | None]]()
+        for own in _readings(plan, VICTIM):
+            if own not in lost:
+                stored.add((own.side, own.key))
+            elif (own.side, own.key) not in stored:
+                yield Span(VICTIM, own.event_s, own.event_s)
+
+
+def _lost(plan: Plan) -> list[Reading]:
+    """Return the readings that are lost on their way to the store, or with the outbox of their device."""
+    if plan.loss == "lose":
+        return [step for step in plan.frame if isinstance(step, Reading) and step.side == 0]
+    if plan.loss not in ("retire", "replace", "restore"):
+        return []
+    (at_s,) = (step.at_s for step in plan.frame if isinstance(step, Fault) and step.what == plan.loss)
+    begin_s, end_s = _outage(plan, VICTIM)
+    since_s = begin_s if begin_s <= at_s <= end_s + plan.slack_s else at_s
+    return [own for own in _readings(plan, VICTIM) if since_s - plan.slack_s <= own.at_s < at_s]
 
 
 def refilled(plan: Plan) -> Iterator[Span]:
@@ -149,7 +178,7 @@ def may_be_early(plan: Plan, stages: Sequence[Stage], device: str | None) -> boo
 
 def may_be_too_early(plan: Plan, stages: Sequence[Stage], device: str | None) -> bool:
     """Return whether such a timer may fire before an event that it should have waited for."""
-    timed = [stage for stage in stages if stage.kind not in ("map", "filter", "key_by", "check")]
+    timed = [stage for stage in stages if stage.kind not in _STATELESS]
     is_direct = not any(stage.kind in TIMERS for stage in timed[1:]) and not is_shared(plan, stages)
     is_prompt = plan.clocks.get(device or "") == "right" and not plan.disorder_s and plan.layout != "source"
     return may_be_early(plan, stages, device) and not (is_direct and is_prompt and plan.driver == "engine")

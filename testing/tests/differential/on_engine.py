@@ -125,6 +125,8 @@ class Writer:
         self._runs = 0
         #: by route: an empty entry, the maximum age, and the times of the last event and the next report
         self._reports: dict[mf.Route[float], tuple[Entry, int | None, int, int]] = {}
+        #: by route: the gap of its predecessor, which readers add to its first events
+        self._inherited: dict[mf.Route[float], Gap] = {}
         self.is_online = True
         self._was_offline = False
         self.skew_ns = 0
@@ -158,6 +160,8 @@ class Writer:
             meta = set_batch_origins(meta, kind, published_ns=self.now_ns, bounded=isinstance(age, int))
         if entry.route not in self._reports and self._plan.loss == "long outage":
             self._outbox.append(entry._replace(report=Report().waits(OFFLINE_MAX_S * SECOND).encode()))
+        if gap := self._inherited.pop(entry.route, None):
+            self._outbox.append(entry._replace(report=Report().gap(gap).encode()))
         if is_lost:
             self._outbox.append(entry._replace(report=Report().gap(Gap("lost", None, self.now_ns)).encode()))
         else:
@@ -180,7 +184,11 @@ class Writer:
     def retire(self) -> None:
         """Store the end of its origins, and continue as a successor."""
         self._outbox = []
-        self.state(Report().retired(self._store.clock.wall_ns))
+        now_ns = self._store.clock.wall_ns
+        stored = [(ns, entry) for ns, entry in self._store.entries if entry.producer == self.producer]
+        routes = {entry.route for _, entry in stored if entry.events}
+        self._inherited = {e.route: Gap("retired", ns, now_ns) for ns, e in stored if e.route in routes}
+        self.state(Report().retired(now_ns))
         self._store.add(self._outbox)
         self._store.retirements += self._outbox
         self._reports = {}

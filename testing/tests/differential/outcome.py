@@ -171,6 +171,9 @@ class Outcome:
         is_reported = not self.late.isdisjoint(reporters)
         late = affected(plan, stages, unannounced(plan, stages)) if is_reported and name != REPLAY else []
         late += gaps if is_reported and plan.loss == "step clock" else []
+        # After its clock is set back, the other keys of a device are ahead, so `debounce` waits for nothing.
+        has_debounce = any(stage.kind == "debounce" for stage in stages)
+        set_back = gaps if plan.loss == "step clock" and has_debounce else []
         partial, early = (
             self._due(_row(event) for event in events if taint in event.taints and not event.provisional)
             for taint in (_PARTIAL, _EARLY)
@@ -197,7 +200,11 @@ class Outcome:
                 row for row in wrong - early if is_last and not is_exact(row) and not self._is_in(exempt, row)
             ],
             "tainted outside a gap": [row for row in partial if not self._is_in(gaps + late, row)],
-            "early": [row for row in early if not may_be_early(plan, stages, _device(row))],
+            "early": [
+                row
+                for row in early
+                if not (may_be_early(plan, stages, _device(row)) or self._is_in(set_back, row))
+            ],
             "still provisional": [
                 row
                 for row in self._due(_row(event) for event in last.values() if event.provisional)

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::writers::Writer;
-use super::{NOTHING, PORTS, UNKNOWN, Watermarks};
+use super::{NOTHING, UNKNOWN, Watermarks};
 use crate::event::mix;
 use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope, TIMES};
 use crate::operator::Out;
@@ -56,14 +56,13 @@ impl Watermarks {
     }
 
     fn first_gap(&self, key: &Key, which: impl Fn(&Gap) -> bool) -> Option<i64> {
-        let known = self.keys.get(key).map(|entry| &entry.state);
-        let mut writers = known.map_or_else(Vec::new, |it| it.sources.clone());
+        let mut writers = self.sources_of(key).to_vec();
         let count = writers.len();
         writers.push(WriterId::default());
         let source = Source {
             key,
             writers: &writers,
-            is_shared: known.is_some_and(|it| it.writers.iter().any(|own| *own < PORTS)),
+            is_shared: self.is_shared(key),
         };
         // A key waits for its only writer, however far behind that is.
         let has_one_writer = count == 1 && !source.is_shared;

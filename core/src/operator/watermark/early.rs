@@ -45,19 +45,27 @@ impl Watermarks {
         if self.has_given_up(&item.key, time) {
             item.mark(STATE_PARTIAL);
         }
+        if !self.clock.fires_early {
+            return;
+        }
+        // An item without a time of publication comes too late as well, such as the result of an origin that has ended.
+        let last = (self.keys.get(&item.key)).and_then(|it| it.state.last.as_ref());
+        if last.is_some_and(|last| time <= last.fired) {
+            item.mark(STATE_EARLY);
+        }
         let published = match item.origin.published {
             _ if item.origin.id.is_local() => 0,
             0 if self.clock.has_own_time() => item.time,
             _ if item.origin.has(BOUNDED) && !self.clock.has_own_time() => 0,
             published => published,
         };
-        if published != 0 && self.clock.fires_early {
+        if published != 0 {
             let published = published.min(out.arrival().saturating_add(SKEW_MAX));
-            self.record_age(item, time, published.saturating_sub(time).max(-DAY));
+            self.record_age(item, published.saturating_sub(time).max(-DAY));
         }
     }
 
-    fn record_age(&mut self, item: &mut Item, time: i64, age: i64) {
+    fn record_age(&mut self, item: &Item, age: i64) {
         let (key, writer) = (item.key.clone(), item.origin.id.writer());
         let Some(entry) = self.keys.get_mut(&key) else {
             return;
@@ -76,9 +84,6 @@ impl Watermarks {
             (last.writer, last.check_at) = (writer, NOTHING);
         }
         last.age = age;
-        if time <= last.fired {
-            item.mark(STATE_EARLY);
-        }
         self.schedule_early(&key);
     }
 

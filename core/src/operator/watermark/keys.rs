@@ -195,6 +195,16 @@ impl Watermarks {
         self.slowest_of(writers.unwrap_or_default()).0
     }
 
+    /// Whether any origin may write a key.
+    pub(in crate::operator) fn is_shared(&self, key: &Key) -> bool {
+        (self.keys.get(key)).is_some_and(|it| it.state.writers.iter().any(|own| *own < PORTS))
+    }
+
+    /// Return the writers whose gaps apply to a key.
+    pub(in crate::operator) fn sources_of(&self, key: &Key) -> &[WriterId] {
+        self.keys.get(key).map_or(&[], |entry| &entry.state.sources)
+    }
+
     /// Whether no later item of a key is earlier than one with this origin: it is `ORDERED`, and names all writers.
     pub(in crate::operator) fn is_ordered(&self, key: &Key, origin: &Origin) -> bool {
         let is_named = |number: &u64| match self.origins.get(number) {

@@ -453,7 +453,8 @@ impl Watermarks {
             if self.slowest[port].is_empty() && !self.clock.watermark {
                 let passed = (port as u64, arrival, None);
                 let last = self.waiting.range((port as u64, UNKNOWN, None)..passed);
-                if let Some(due) = last.map(|(_, due, _)| *due).next_back() {
+                let due = last.map(|(_, due, _)| *due).next_back();
+                if let Some(due) = due.max(self.other_input_reached(port, arrival)) {
                     let input = &mut self.state.inputs[port];
                     input.watermark = input.watermark.max(due);
                     self.wake(port as u64, due);
@@ -461,6 +462,15 @@ impl Watermarks {
                 self.followed = Some(arrival);
             }
         }
+    }
+
+    /// Return how far an input without origins follows the other one. The merged origin does not end while that has
+    /// origins, so the later stages would wait for this input for ever.
+    fn other_input_reached(&self, port: usize, arrival: i64) -> Option<i64> {
+        let other = (0..self.clock.ports).find(|other| !self.slowest[*other].is_empty())?;
+        let reached = self.state.inputs[other].watermark.min(arrival);
+        (self.merged_told().is_some() && reached > self.state.inputs[port].watermark)
+            .then_some(reached)
     }
 
     pub(super) fn end_origin(&mut self, port: usize, id: OriginId) {

@@ -36,10 +36,11 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     gaps: tuple[UnfilledGap, ...] = ()
     #: the cause of a gap before its next frame, if the reader has passed events without returning them
     skipped: str = ""
-    #: the name of `writer`, and from which event time a successor with that name replays its events
+    #: the name of `writer`, and from which event time a successor with that name replays its events. That is
+    #: `NEVER` if it has stopped with nothing left to send
     name: str = ""
     replayed_ns: int | None = None
-    #: when it was retired, while the reader waits for its own node to continue it
+    #: when it was retired. It is 0 again once the node of the reader has continued it
     retired_ns: int = 0
     #: the events of all its runs, according to its position
     events: int = 0

@@ -9,6 +9,7 @@ use crate::operator::keyed::Key;
 use crate::operator::watermark::NOTHING;
 use crate::operator::window::content::Before;
 use crate::operator::{Item, Out};
+use crate::registry::STATE_PARTIAL;
 use crate::value::Value;
 
 /// What keys keep.
@@ -27,7 +28,7 @@ pub(in crate::operator::window) struct Memory {
 pub(super) struct Known {
     /// The last ns of the last window to which this applies.
     pub(super) until: i64,
-    /// An item of the key without a value or taints. Its parents are the last events of the key.
+    /// An item of the key without a value, and with no taint but `STATE_PARTIAL`. Its parents are the last events of the key.
     pub(super) blank: Item,
     pub(super) before: Before,
     /// The time of the item that `before` is from.
@@ -119,7 +120,9 @@ impl<S: Shape> Windowed<S> {
         let mut blank = summary.latest().clone().with(Value::None);
         blank.lineage.parents = blank.lineage.parents.pop().into_iter().collect();
         blank.lineage.context = blank.lineage.context.take().and_then(|all| all.inherited());
-        blank.taints = 0;
+        // An incomplete input may be one that should not exist, and then neither should the empty windows after it.
+        let is_limited = self.memory.expire.is_some() && !self.memory.is_default;
+        blank.taints &= if is_limited { STATE_PARTIAL } else { 0 };
         let until = (self.memory.expire).map_or(NOTHING, |ns| pane.end.saturating_add(ns));
         Some(Box::new(Known {
             until,

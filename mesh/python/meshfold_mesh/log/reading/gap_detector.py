@@ -14,7 +14,8 @@ filled. One that neither saves its offset nor reads progress reports needs only 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -29,8 +30,8 @@ from meshfold_mesh.log.position import CLOCK_SKEW_NS, EVENTS_MAX, NO_INCARNATION
 from meshfold_mesh.member.enrolment.enrolment import Predecessors
 from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE
 from meshfold_mesh.protocol.store import RouteState
-from meshfold_mesh.protocol.supersessions import ALL_TIMES
-from meshfold_native import ANY_PRODUCER, ROUTE_WRITERS, Gap, Report, batch_times, replayed_since
+from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
+from meshfold_native import ANY_PRODUCER, ROUTE_WRITERS, Gap, Report, batch_times, has_stopped, replayed_since
 from meshfold_security.replay import SEQ_GAP_MAX
 
 __all__ = ("GAPS_MAX", "REFILL_NS", "GapDetector", "empty_report")
@@ -66,7 +67,7 @@ def _retired(state: ProducerState, time_ns: int) -> bytes:
     # A retirement releases windows at once, so a complete replay has to prevent its gap.
     report = (Report().stopped() if state.replayed_ns == ALL_TIMES else Report()).retired(time_ns)
     # The voters may store a retirement after the first report of the successor.
-    return (report if state.replayed_ns is None else report.replayed(state.replayed_ns)).encode()
+    return (report if state.replayed_ns in (None, NEVER) else report.replayed(state.replayed_ns)).encode()
 
 
 def _is_awaited(gaps: tuple[UnfilledGap, ...]) -> bool:
@@ -153,6 +154,7 @@ class GapDetector:
                 may_repeat = may_repeat and position is not None and position.is_unchecked
                 is_doubtful |= may_repeat
             events = min(max(0, events), EVENTS_MAX)
+            is_stopped = self.reads_progress and not batch.count and has_stopped(batch.meta)
             after = ProducerState(
                 writer,
                 *last,
@@ -160,6 +162,7 @@ class GapDetector:
                 batch.stored_ns,
                 gaps,
                 name=signer,
+                replayed_ns=NEVER if is_stopped else None,
                 events=events,
                 may_repeat=may_repeat,
                 is_counted=True,
@@ -167,10 +170,30 @@ class GapDetector:
                 home_ns=batch.home_ns,
                 member=member,
             )
-        if is_doubtful and self.reads_progress:
-            batch = replace(batch, gaps=(*batch.gaps, *_repeats(batch)))
+        is_first = batch.count > 0 and not before.events and batch.producer == writer
+        if self.reads_progress and (is_doubtful or is_first):
+            repeats = _repeats(batch) if is_doubtful else ()
+            inherited = self._inherited_gap(batch, signer) if is_first else ()
+            batch = replace(batch, gaps=(*batch.gaps, *repeats, *inherited))
         offset.set_producer(name, after)
         return replace(batch, states=(before, after))
+
+    def _inherited_gap(self, batch: Batch, signer: str) -> Iterator[Gap]:
+        """Yield the gap of the node that the signer replaces, for the first events of the signer.
+
+        A stage applies the gaps of a writer only to that writer. So it would not taint the states that the
+        successor continues, nor the keys whose only earlier events were lost.
+        """
+        earlier = (
+            state
+            for name, state in self._offset.producers_of(batch.route.addr.tag).items()
+            if state.name == signer and name[8:] == state.writer != batch.sender and state.hlc < batch.hlc
+        )
+        last = max(earlier, key=attrgetter("hlc"), default=_UNKNOWN)
+        if last.events and last.replayed_ns is None:
+            since_ns = min((last.hlc >> 16) * 10**6, last.stored_ns)
+            # The voters may store the retirement after these events.
+            yield Gap("retired", since_ns, max(since_ns, last.retired_ns or _signed_ns(batch)))
 
     def _compare(
         self,
@@ -328,19 +351,21 @@ class GapDetector:
         reports: list[tuple[bytes, bytes]] = []
         for name, state in self._offset.producers_of(tag).items():
             if time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer):
-                if name[8:] in continued:
-                    # Its open windows would close before this node has read the rest of them again.
+                if state.retired_ns != time_ns:
                     self._offset.set_producer(name, replace(state, retired_ns=time_ns))
-                else:
+                # Its open windows would close before this node has read the rest of them again.
+                if name[8:] not in continued:
                     reports.append((name[8:], _retired(state, time_ns)))
             elif is_abandoned(name[8:], state.member[:8], state.member[8:]):
                 # Another node could have continued it until now.
                 reports.append((name[8:], _retired(state, batch.stored_ns)))
-        if time_ns := self._route_retired_ns(tag, {producer for producer, _ in reports}, times_ns):
+        if time_ns := self._route_retired_ns(tag, {producer for producer, _ in reports}, continued, times_ns):
             reports.append((ANY_PRODUCER, Report().retired(time_ns).encode()))
         return replace(batch, meta=b"", reports=tuple(reports))
 
-    def _route_retired_ns(self, tag: bytes, retired: set[bytes], times_ns: dict[bytes, int]) -> int:
+    def _route_retired_ns(
+        self, tag: bytes, retired: set[bytes], continued: Container[bytes], times_ns: dict[bytes, int]
+    ) -> int:
         """Return when the last writer of a route with many producers was retired, or 0 if one is left.
 
         The offset may have evicted some of those producers, and a stage may have merged their gaps.
@@ -351,7 +376,9 @@ class GapDetector:
         states = {name[8:]: state for name, state in self._offset.producers_of(tag).items()}
         names = {states[producer].name for producer in retired}
         for producer, state in states.items():
-            is_predecessor = state.name in names and 0 < state.stored_ns <= time_ns and not state.retired_ns
+            is_predecessor = (
+                state.name in names and 0 < state.stored_ns <= time_ns and producer not in continued
+            )
             # Another node may continue the producer of a group.
             if state.name and producer not in retired and not (is_predecessor and state.writer):
                 return 0
