@@ -81,19 +81,21 @@ coverage: bootstrap
 mutate: bootstrap
 	$(BIN)/python -m tools.mutate $(ARGS)
 
+soak: SEED := $(shell date +%s)
 soak: bootstrap
+	echo 'soak: the new seeds begin at $(SEED); "make soak SEED=$(SEED)" repeats them'
 	echo 'soak: long tests'
-	$(PYTEST) $(PARALLEL) -m soak --ignore testing/tests/life $(ARGS)
-	echo 'soak: twenty lives of three years'
-	$(PYTEST) -n auto --dist worksteal -m soak testing/tests/life $(ARGS)
+	$(PYTEST) $(PARALLEL) -m soak --new-seeds=$(SEED) --ignore testing/tests/life $(ARGS)
+	echo 'soak: lives of the plant, twenty of them for three years'
+	$(PYTEST) -n auto --dist worksteal -m soak --new-seeds=$(SEED) testing/tests/life $(ARGS)
+	echo 'soak: the simulation of Raft'
+	MESHFOLD_SEEDS=$(SEED)..$$(($(SEED) + 150)) $(MAKE) test-rust
 	echo 'soak: five minutes of chaos'
-	$(BIN)/python -m tools.chaos --minutes 5 --seed 1
+	$(BIN)/python -m tools.chaos --minutes 5 --seed $(SEED)
 	echo 'soak: two minutes of chaos for durable routes'
-	$(BIN)/python -m tools.chaos --workload durable --servers 1 --minutes 2 --seed 5457
-	echo 'soak: twenty minutes of the life test'
-	$(BIN)/python -m testing.tests.life --seed 1000 --minutes 20
+	$(BIN)/python -m tools.chaos --workload durable --servers 1 --minutes 2 --seed $(SEED)
 	echo 'soak: fuzzing'
-	$(BIN)/python -m tools.fuzz --quick
+	$(BIN)/python -m tools.fuzz --seed $(SEED)
 
 PARTS ?=
 rehearse: bootstrap

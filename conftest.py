@@ -19,6 +19,8 @@ __all__ = (
     "pytest_xdist_auto_num_workers",
 )
 
+pytest_plugins = ("tools.seeds",)
+
 # Commands run with buffered output, as they do for users.
 os.environ.pop("PYTHONUNBUFFERED", None)
 # Without cached bytecode, every process that a test starts would compile the whole package.

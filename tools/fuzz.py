@@ -1,11 +1,8 @@
-"""Run the fuzz targets. `--quick` runs each target for 15 s, and `--seconds N` for N seconds.
+"""Run the fuzz targets. Each runs for 15 s, or with `--seconds N` for N seconds.
 
 Each input is a valid one with random changes. An input that is refused in a new way is kept and changed
 further, so the fuzzer also reaches later checks. If an input causes an unexpected error, it is written to a
 file together with the traceback and the seed, and the exit code is 1.
-
-`--quick` always uses the same seed, so that the result does not depend on luck.
-Use `--seconds` to search with a new seed.
 """
 
 from __future__ import annotations
@@ -25,8 +22,7 @@ from security.tests.fuzz_targets import TARGETS as SECURITY_TARGETS
 from security.tests.fuzz_targets import Target
 
 ROOT = Path(__file__).resolve().parent.parent
-QUICK_S = 15.0
-QUICK_SEED = 20
+DEFAULT_S = 15.0
 CORPUS_MAX = 512
 INPUT_BYTES_MAX = 64 * 1024
 
@@ -98,35 +94,25 @@ def fuzz(target: Target, seconds: float, seed: int) -> tuple[int, int, str]:
     return count, len(ways), ""
 
 
-def seed_of(options: argparse.Namespace) -> int:
-    """Return the seed from the command line, the fixed seed of quick runs, or a new one."""
-    if options.seed is not None:
-        return int(options.seed)
-    return QUICK_SEED if options.quick else random.randrange(2**32)
-
-
 def main() -> int:
     """Parse the command line, run the targets and print the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--quick", action="store_true", help=f"run each target for {QUICK_S:.0f} s, as `make soak` does"
-    )
-    parser.add_argument(
-        "--seconds", type=float, default=QUICK_S, help="how long to run each target, in seconds"
+        "--seconds", type=float, default=DEFAULT_S, help="how long to run each target, in seconds"
     )
     parser.add_argument(
         "--target", action="append", choices=sorted(TARGETS), help="run only this target; can be repeated"
     )
-    parser.add_argument("--seed", type=int, help="the seed, to repeat a run")
+    parser.add_argument("--seed", type=int, default=random.randrange(2**32), help="the seed, to repeat a run")
     options = parser.parse_args()
-    seconds = QUICK_S if options.quick else options.seconds
+    seconds = options.seconds
+    seed = options.seed
     if seconds <= 0:
         parser.error("--seconds must be greater than 0")
     failed = 0
     for name in options.target or TARGETS:
-        seed = seed_of(options)
         target = TARGETS[name]()
         count, ways, faults = fuzz(target, seconds, seed)
         sys.stdout.write(f"{target.name:<26} {count:>10,} inputs, {ways:>4} different results, seed {seed}\n")

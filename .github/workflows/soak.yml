@@ -24,3 +24,6 @@ jobs:
       # Root installs the programs of the tests, and creates their network namespaces.
       - run: sudo .ci/install-programs "$RUNNER_TEMP/bin"
       - run: sudo env "PATH=$PATH:$RUNNER_TEMP/bin" "HOME=$HOME" CI=true UV_PYTHON=python make soak
+      - name: Show the seeds to commit
+        if: failure()
+        run: git diff tools/failed_seeds.txt

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from pathlib import Path
 from typing import Any
@@ -26,18 +25,18 @@ from meshfold.core.stores import Keyspace
 from meshfold_actors.actor import Run
 from meshfold_native import edges
 
-#: The seeds of all slow tests together. ACTOR_SEEDS=10000 makes them a long run.
-SEEDS = int(os.environ.get("ACTOR_SEEDS", "400"))
+#: The networks of one seed, in all slow tests together.
+NETWORKS = 400
 MIXED: list[Run] = ["inline", "thread", "loop"]
 
 
 def share(begin: float, end: float) -> range:
-    return range(round(SEEDS * begin), round(SEEDS * end))
+    return range(round(NETWORKS * begin), round(NETWORKS * end))
 
 
-@pytest.mark.timeout(max(900, SEEDS))
+@pytest.mark.seeds([0])
 @pytest.mark.parametrize(
-    ("runs", "seeds", "stored"),
+    ("runs", "numbers", "stored"),
     [
         pytest.param(["inline"], range(30), False, id="inline"),
         pytest.param(MIXED, range(15), False, id="mixed"),
@@ -49,25 +48,26 @@ def share(begin: float, end: float) -> range:
 )
 @pytest.mark.covers("R5", "R13", "R14")
 def test_random_networks_match_the_reference(
-    runs: list[Run], seeds: range, stored: bool, tmp_path: Path
+    runs: list[Run], seed: int, numbers: range, stored: bool, tmp_path: Path
 ) -> None:
     with Keyspace(tmp_path / "desk.db") as store:
-        for seed in seeds:
-            chance = random.Random(seed)
+        for number in numbers:
+            name = f"network-{seed * NETWORKS + number}"
+            chance = random.Random(seed * NETWORKS + number)
             shapes = shapes_of(chance)
-            with Graph() as graph, Network(graph, f"seed-{seed}", store=store if stored else None) as net:
+            with Graph() as graph, Network(graph, name, store=store if stored else None) as net:
                 build(net, shapes, chance, runs)
                 found = [results(graph, net, f"a{at}.out") for at in range(len(shapes))]
-                for number in range(EVENTS):
-                    net.publish("a0.in0", number)
+                for value in range(EVENTS):
+                    net.publish("a0.in0", value)
                 net.start()
                 if chance.random() < 0.3:
                     net.close()
                     net.start()
-                assert net.drain(), f"seed {seed}"
-                assert certain(shapes, found) == reference(shapes), f"seed {seed}"
-                assert unexplained(graph) == 0, f"seed {seed}"
-                assert not any(row.counters.pending for row in edges(graph) if row.operator), f"seed {seed}"
+                assert net.drain(), name
+                assert certain(shapes, found) == reference(shapes), name
+                assert unexplained(graph) == 0, name
+                assert not any(row.counters.pending for row in edges(graph) if row.operator), name
 
 
 def chain_run(seed: int, observed: bool) -> list[Any]:
@@ -104,6 +104,6 @@ def chain_run(seed: int, observed: bool) -> list[Any]:
     return [*seen, *net.events(0)]
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.seeds(range(8))
 def test_ports_that_nobody_reads_have_the_same_events_once_somebody_looks(seed: int) -> None:
     assert chain_run(seed, observed=False) == chain_run(seed, observed=True)

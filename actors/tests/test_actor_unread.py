@@ -91,7 +91,7 @@ def network_run(seed: int, *, with_events: bool) -> list[Any]:
     return [*seen, *net.events(0)]
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.seeds(range(10))
 def test_unread_ports_have_the_same_events_counters_and_order_of_calls(seed: int) -> None:
     assert network_run(seed, with_events=False) == network_run(seed, with_events=True)
 

@@ -446,7 +446,7 @@ def test_by_key_takes_events_with_the_same_key_and_counts_those_it_gives_up(grap
     assert graph.latest(net.route("it.trade")).key == "b"  # type: ignore[union-attr]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.seeds(range(20))
 @pytest.mark.covers("R5")
 def test_waiting_matches_a_simple_reference(seed: int) -> None:
     chance = random.Random(seed)

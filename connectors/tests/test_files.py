@@ -138,7 +138,7 @@ def rotate(path: Path, way: str) -> None:
     path.write_bytes(b"")
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.seeds(range(12))
 @pytest.mark.parametrize("pattern", ["data.csv", "data.csv*"])
 async def test_each_row_is_read_once_across_restarts_and_rotations(
     follower: Follower, pattern: str, seed: int

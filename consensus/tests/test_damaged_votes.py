@@ -108,7 +108,7 @@ def test_a_lost_state_file_is_damage_and_no_new_beginning() -> None:
             Voter(copy)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.seeds(range(60))
 def test_power_cuts_at_any_operation_undo_no_vote_and_no_entry_that_was_promised(seed: int) -> None:
     rng = random.Random(seed)
     disk = SimDisk()

@@ -216,7 +216,7 @@ class Node:
             self.deadline.invalidate()
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.seeds(SEEDS)
 def test_never_two_holders_and_tokens_only_rise(seed: int) -> None:
     world = World(seed)
     voter = Voter(world)

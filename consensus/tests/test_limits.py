@@ -90,7 +90,7 @@ async def test_commands_that_wait_together_take_no_more_than_one_after_the_other
     await log.close()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.seeds(range(20))
 def test_usage_is_what_the_state_holds_whatever_happened(seed: int) -> None:
     rng = random.Random(seed)
     state = KeyValueStore()

@@ -32,9 +32,7 @@ def on(disk: SimDisk, recover_to: int | None = None) -> RaftLog:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-@pytest.mark.parametrize(
-    "seed", [*range(30), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(30, 150))]
-)
+@pytest.mark.seeds(range(30), new=120)
 @pytest.mark.covers("HF9")
 @pytest.mark.slow
 async def test_power_cut_at_any_operation_keeps_what_was_acknowledged(
@@ -361,7 +359,7 @@ async def test_a_lost_slot_and_a_torn_tail_together_are_damage() -> None:
     await on(disk, recover_to=len(whole_log)).close()
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.seeds(range(10))
 @pytest.mark.covers("HF9")
 def test_entries_behind_a_snapshot_are_durable_with_it(seed: int) -> None:
     disk = SimDisk()

@@ -232,7 +232,7 @@ def test_an_upgrade_that_loses_something_is_refused_when_registered(new: Any, ol
     assert caught.value.reason == "compat"
 
 
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.seeds(range(100))
 @pytest.mark.covers("HS5")
 def test_any_removed_or_changed_field_is_found(seed: int) -> None:
     names = [f"f{i}" for i in range(2 + seed % 5)]

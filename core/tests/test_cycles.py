@@ -29,7 +29,7 @@ def reaches(edges: set[tuple[int, int]], begin: int, end: int) -> bool:
     return end in seen
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.seeds(range(60))
 def test_a_cycle_is_refused_whatever_was_installed_and_removed_before(seed: int) -> None:
     random = Random(seed)
     graph = Graph()
@@ -55,7 +55,7 @@ def test_a_cycle_is_refused_whatever_was_installed_and_removed_before(seed: int)
             installed[source, sink] = made
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.seeds(range(60))
 def test_a_join_sees_the_whole_of_a_change_in_whatever_order_the_graph_was_installed(seed: int) -> None:
     random = Random(seed)
     graph = Graph()

@@ -119,7 +119,7 @@ def damaged(data: bytes, rng: random.Random) -> bytes:
     return bytes(changed)
 
 
-@pytest.mark.parametrize("seed", VARIANTS)
+@pytest.mark.seeds(VARIANTS)
 @pytest.mark.parametrize(("schema", "data"), samples(), ids=lambda item: getattr(item, "name", ""))
 @pytest.mark.covers("HS1")
 def test_damaged_bytes_are_refused_or_are_a_value(schema: Schema[Any], data: bytes, seed: int) -> None:
@@ -285,7 +285,7 @@ def test_what_the_strict_reading_takes_every_reader_takes(text: str) -> None:
     msgspec.json.decode(text.encode())
 
 
-@pytest.mark.parametrize("seed", VARIANTS)
+@pytest.mark.seeds(VARIANTS)
 @pytest.mark.covers("HS3")
 def test_integers_beyond_their_type_are_refused(seed: int) -> None:
     rng = random.Random(seed)
@@ -354,7 +354,7 @@ def test_there_is_no_codec_that_could() -> None:
         Schema.arrow(pa.schema([("a", pa.uuid() if hasattr(pa, "uuid") else pa.null())]))
 
 
-@pytest.mark.parametrize("seed", VARIANTS)
+@pytest.mark.seeds(VARIANTS)
 @pytest.mark.covers("HS1")
 def test_hostile_descriptors_are_refused_or_make_a_schema(seed: int) -> None:
     rng = random.Random(seed)

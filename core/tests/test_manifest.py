@@ -263,7 +263,7 @@ def test_a_hundred_thousand_operators_are_refused_by_number() -> None:
         Graph.load(document, functions=FUNCTIONS)
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.seeds(range(150))
 @pytest.mark.covers("HS10")
 def test_damaged_manifests_are_refused_or_loaded_and_never_half(seed: int) -> None:
     rng = random.Random(seed)

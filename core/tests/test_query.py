@@ -403,7 +403,7 @@ def test_a_local_watch_waits_for_what_comes() -> None:
     assert [row.event["value"] for row in rows(found[0], "EventRow")] == [1.0, 1.0]
 
 
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.seeds(range(100))
 def test_hostile_requests_on_the_route_do_no_harm(seed: int) -> None:
     rng = random.Random(seed)
     graph = furnished()

@@ -42,6 +42,6 @@ def observed(seed: int, overflow: Any, *, batched: bool) -> list[object]:
 
 
 @pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "latest"])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.seeds(range(4))
 def test_readers_see_no_difference(seed: int, overflow: Any) -> None:
     assert observed(seed, overflow, batched=True) == observed(seed, overflow, batched=False)

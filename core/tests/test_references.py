@@ -1,13 +1,11 @@
 """Operators on event time match simple references while producers and readers restart and clocks are set.
 
-The seed determines a case completely. A failure shows it:
-`MESHFOLD_SEED=N pytest core/tests/test_references.py` repeats the case.
+The seed determines its cases completely.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from random import Random
 from statistics import fmean
@@ -19,8 +17,8 @@ from core.tests.references import Entry, IntervalJoin, Latest, Lookup, Rolling, 
 from meshfold.core import Event, Graph, ManualClock, Operator, Schema, count, max_, mean, min_, route, sum_
 
 #: Cases of each kind; they are run in parts, so that they can be spread over processes.
-CASES = 500
-PARTS = 5
+#: The cases of one seed.
+CASES = 100
 SIDES = tuple(route("ref", "test", name, schema=Schema.int()) for name in ("left", "right"))
 LATE = tuple(route("ref", "late", name, schema=Schema.int()) for name in ("left", "right"))
 LEFT = SIDES[0]
@@ -254,20 +252,13 @@ def rolling(random: Random) -> None:
     assert reader.results == pytest.approx(reference.results, rel=1e-9)
 
 
-def seeds(part: int) -> Iterator[int]:
-    given = os.environ.get("MESHFOLD_SEED")
-    yield from range(part, CASES, PARTS) if given is None else [int(given)]
-
-
-@pytest.mark.parametrize(
-    "part", [0, *(pytest.param(part, marks=pytest.mark.soak) for part in range(1, PARTS))]
-)
+@pytest.mark.seeds([0], new=4)
 @pytest.mark.parametrize("case", [windows, sessions, joins, rolling], ids=lambda case: case.__name__)
 @pytest.mark.slow
-def test_results_are_those_of_the_reference(case: Callable[[Random], None], part: int) -> None:
-    for seed in seeds(part):
+def test_results_are_those_of_the_reference(case: Callable[[Random], None], seed: int) -> None:
+    for number in range(seed * CASES, (seed + 1) * CASES):
         try:
-            case(Random(seed))
+            case(Random(number))
         except AssertionError as error:
-            error.add_note(f"MESHFOLD_SEED={seed}")
+            error.add_note(f"in the case with Random({number})")
             raise

@@ -52,7 +52,7 @@ class Join:
         return self.graph.operators()[0].dropped.get("late", 0)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.seeds(range(20))
 def test_a_lookup_finds_the_version_of_its_time_among_those_before_it(seed: int) -> None:
     dice = Random(seed)
     join = Join(lambda events: events.lookup_join(TABLE, missing="none"))
@@ -100,7 +100,7 @@ def test_a_version_is_kept_for_eight_days_after_it_stopped_applying() -> None:
         assert join.look_up(START + day * DAY) == 2
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.seeds(range(20))
 def test_a_changed_row_reaches_exactly_the_rows_that_refer_to_it(seed: int) -> None:
     dice = Random(seed)
     join = Join(lambda rows: rows.join_latest(TABLE, partition_by=(mf.value % 3, mf.value % 3)))
@@ -123,7 +123,7 @@ def test_a_changed_row_reaches_exactly_the_rows_that_refer_to_it(seed: int) -> N
         join.results.clear()
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.seeds(range(10))
 def test_a_lookup_by_an_expression_keeps_the_device_and_key_for_later_stages(seed: int) -> None:
     dice = Random(seed)
     sums = mf.route("plant/test/sums", int)

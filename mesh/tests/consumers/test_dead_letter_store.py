@@ -62,7 +62,7 @@ def test_a_discarded_letter_stays_away_when_the_store_is_again_as_it_was_last_sa
         assert [letter.id for letter in restored(state).find()] == [kept.id]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.seeds(range(5))
 def test_a_restored_store_equals_the_saved_one_and_its_size_follows_its_letters(seed: int) -> None:
     chance = random.Random(seed)
     some = events(12)

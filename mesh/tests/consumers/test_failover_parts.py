@@ -131,7 +131,7 @@ def test_placement_is_even_and_mostly_stays(nodes: int) -> None:
     assert sum(before[task] != after[task] for task in tasks) <= 2 * max(loads.values())
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.seeds(range(5))
 def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
     def build(graph: Graph) -> None:
         graph.pipe(NUMBERS).window(width="10ns", aggregate=mean()).into(MEANS)
@@ -215,7 +215,7 @@ def test_wiring_that_would_lose_events_is_refused() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "weighted_fair", "unordered"])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.seeds(range(3))
 def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: Any, seed: int) -> None:
     # Only with this ordering do both hold up the same jobs during a backoff.
     backoff = 0.25 if ordering == "unordered" else 0.0

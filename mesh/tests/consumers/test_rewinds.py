@@ -94,9 +94,7 @@ class Feed:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed in (2, 3) else pytest.mark.soak) for seed in range(24)]
-)
+@pytest.mark.seeds([2, 3], new=22)
 async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> None:
     """Over late uploads, key rotations, expiry, kills, and events that arrive meanwhile."""
     mesh = plant.mesh

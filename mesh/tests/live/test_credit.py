@@ -95,7 +95,7 @@ def test_a_word_that_is_none_is_refused(change: dict[str, Any]) -> None:
     assert caught.value.reason == "decode"
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.seeds(range(12))
 async def test_over_a_wire_that_loses_both_ways_no_more_than_a_window_is_on_its_way_and_all_goes_on(
     seed: int,
 ) -> None:

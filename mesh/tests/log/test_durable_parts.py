@@ -30,7 +30,7 @@ from meshfold_security import NodeKeys
 from meshfold_security.stored import Attestation
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.seeds(range(5))
 def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) -> None:
     chance = random.Random(seed)
     usage = RouteUsage("")
@@ -59,7 +59,7 @@ async def after_a_crash(folder: Path) -> list[Row]:
         shutil.rmtree(copy)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.seeds(range(2))
 async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -315,7 +315,7 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
         assert f"server {advice}, or a new one" in assess_store({}, weakened)[1]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.seeds(range(5))
 def test_a_offset_without_unfinished_events_lacks_exactly_those(seed: int) -> None:
     chance = random.Random(seed)
     offset = ReaderOffset()

@@ -93,7 +93,7 @@ def time_of(frame: Opened) -> int:
 
 
 @pytest.mark.parametrize("order", ["forward", "backward", "random"])
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.seeds(range(30))
 def test_exactly_the_missing_events_are_in_gaps(order: str, seed: int) -> None:
     chance = random.Random(seed)
     writer = Writer()

@@ -92,7 +92,7 @@ def hide_entry(
 
 
 @pytest.mark.parametrize("writer", ["node", "node, with partitions", "task", "task with failover"])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
+@pytest.mark.seeds([0], new=11)
 async def test_a_random_entry_that_vanishes_taints_only_its_result(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, writer: str, seed: int
 ) -> None:

@@ -196,7 +196,7 @@ class RandomPlant:
 
 
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
+@pytest.mark.seeds([1], new=28)
 async def test_indexed_queries_equal_a_full_scan(simulated_mesh: SimulatedMesh, seed: int) -> None:
     *_, lab = await simulated_mesh.start("plant", "standby", "lab")
     plant = RandomPlant(simulated_mesh, random.Random(seed))

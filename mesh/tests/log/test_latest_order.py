@@ -32,7 +32,7 @@ def values_of(events: dict[Any, mf.Event[int]]) -> dict[Any, int]:
     return {key: event.value for key, event in events.items()}
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
+@pytest.mark.seeds([0], new=11)
 async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: int) -> None:
     mesh = simulated_mesh
     chance = random.Random(seed)

@@ -169,9 +169,7 @@ def another(mesh: Mesh) -> JoinToken:
     return mesh.token("mallory")
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(20, 100))]
-)
+@pytest.mark.seeds(range(20), new=80)
 @pytest.mark.slow
 async def test_a_broker_that_owns_the_wire_cannot_join_nor_pass_for_the_mesh(
     mesh: Mesh, tmp_path: Path, seed: int

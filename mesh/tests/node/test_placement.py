@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import subprocess
 import sys
@@ -35,11 +34,9 @@ pytestmark = pytest.mark.slow
 WAIT_S = 60.0
 #: The pause of loops that wait for a condition.
 POLL_S = 0.01
-#: PLACED_SEEDS=10000 makes the slow test a long run.
-SEEDS = int(os.environ.get("PLACED_SEEDS", "40"))
 #: Opening bridges costs more than running a network.
 #: So a series of seeds has one placement of its actors, and keeps its bridges.
-SERIES = min(SEEDS // 8, 100)
+SERIES = 5
 SERIES_IN_A_MESH = 8
 Nodes = tuple[Node, Node]
 
@@ -589,8 +586,7 @@ def check_series(nodes: Nodes, series: int) -> None:
     chance = random.Random(series)
     homes = chance.sample(["edge", "desk"], 2) + chance.choices(["edge", "desk"], k=5)
     seeds = range(series * SERIES, (series + 1) * SERIES)
-    # A stored series takes much longer, so a long run has fewer of them.
-    if series % 4 != 0 if SERIES < 100 else series % 10 == 1:
+    if series % 4 != 0:
         for seed in seeds:
             check_stored_seed(nodes, homes, seed)
         return
@@ -604,14 +600,11 @@ def check_series(nodes: Nodes, series: int) -> None:
                 cast("Keeping", one).stops = True
 
 
-@pytest.mark.soak_variants
-@pytest.mark.timeout(max(900, 10 * SERIES))
-@pytest.mark.parametrize("first", range(0, SEEDS // SERIES, SERIES_IN_A_MESH))
+@pytest.mark.seeds([0])
 @pytest.mark.covers("R45")
 def test_random_networks_on_two_nodes_match_the_reference(
-    first: int, tmp_path_factory: pytest.TempPathFactory
+    seed: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     with two_nodes(tmp_path_factory) as nodes:
-        for series in range(first, min(first + SERIES_IN_A_MESH, SEEDS // SERIES)):
+        for series in range(seed * SERIES_IN_A_MESH, (seed + 1) * SERIES_IN_A_MESH):
             check_series(nodes, series)
-            print(f"the seeds below {(series + 1) * SERIES} have passed", flush=True)  # noqa: T201 - the progress of a long run

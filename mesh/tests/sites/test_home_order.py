@@ -248,9 +248,7 @@ def test_the_time_of_storage_at_home_limits_a_clock_that_is_ahead() -> None:
     simulate(scenario)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed <= 2 else pytest.mark.soak) for seed in range(1, 21)]
-)
+@pytest.mark.seeds([1, 2], new=18)
 def test_the_order_survives_outages_kills_refills_and_a_full_memory(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

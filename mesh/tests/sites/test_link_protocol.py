@@ -1,8 +1,7 @@
-"""The protocol of links on a simulated path. LINK_SEEDS sets the number of seeds."""
+"""The protocol of links on a simulated path."""
 
 from __future__ import annotations
 
-import os
 from contextlib import closing
 from pathlib import Path
 
@@ -31,10 +30,7 @@ from meshfold_security.tunnel import check_statement, link_id
 
 pytestmark = pytest.mark.slow_variants
 
-SEEDS = [
-    pytest.param(seed, marks=[pytest.mark.slow] if seed else [])
-    for seed in range(int(os.environ.get("LINK_SEEDS", "3")))
-]
+SEEDS = [pytest.param(seed, marks=[pytest.mark.slow] if seed else []) for seed in range(3)]
 
 
 def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
@@ -58,7 +54,7 @@ def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.soak_variants
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.seeds(SEEDS)
 def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in_order(seed: int) -> None:
     with closing(Simulation(seed, LinkRules(interval_s=60))) as sim:
         run_with_faults(sim, 72 * 60, backups=False)
@@ -72,7 +68,7 @@ def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in
 
 
 @pytest.mark.soak_variants
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.seeds(SEEDS)
 def test_journals_that_are_lost_or_rolled_back_are_repaired(seed: int) -> None:
     with closing(Simulation(seed, LinkRules())) as sim:
         run_with_faults(sim, 500, backups=True)
@@ -240,7 +236,7 @@ def test_newest_first_sends_the_backlog_backwards() -> None:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.seeds(SEEDS)
 def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it_as_missed(seed: int) -> None:
     rules = LinkRules(newest_first=(">",), budget=Budget(2500, 1), retention_s=200, retention_bytes=2**20)
     with closing(Simulation(seed, rules)) as sim:
@@ -339,7 +335,7 @@ def test_the_receiver_notices_a_relay_that_passes_only_small_messages(size_max: 
         assert not journal.totals.sender_lagging and not journal.lag_ms(journal.incoming["x"])
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.seeds(SEEDS)
 def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
     with closing(Simulation(seed, LinkRules(newest_first=(">",), budget=Budget(2500, 1)))) as sim:
         sim.loss = 0.1
@@ -363,7 +359,7 @@ def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
             assert len(incomplete) <= 2
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.seeds(SEEDS)
 def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
     with closing(Simulation(seed, LinkRules(newest_first=(">",), retention_s=20))) as sim:
         rng = sim.rng

@@ -14,7 +14,7 @@ from meshfold_mesh.sites.mirror_contents import EntryRange, MirrorContents
 from meshfold_mesh.sites.replacements import POSITIONS_MAX, ReplacementFinder
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.seeds(range(2))
 def test_no_removed_event_is_readable_and_few_others_are_missing(seed: int) -> None:
     random = Random(seed)
     contents = MirrorContents()

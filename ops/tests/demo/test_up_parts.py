@@ -16,7 +16,7 @@ from meshfold_ops.demo import node_process
 from meshfold_ops.demo.wire_tap import MessageCounter
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.seeds(range(20))
 def test_messages_are_counted_whatever_their_payload_says_and_however_they_are_cut(seed: int) -> None:
     chance = random.Random(seed)
     stream = b""

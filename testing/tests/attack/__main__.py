@@ -12,16 +12,12 @@ import time
 import traceback
 
 from testing.tests.attack.run import COMMAND, SENDERS, differences, run
-
-
-def _seed_range(text: str) -> range:
-    first, _, last = text.partition("..")
-    return range(int(first), int(last or first) + 1)
+from tools.seeds import seed_range
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(COMMAND, description=__doc__)
-    parser.add_argument("--seeds", type=_seed_range, default="1", metavar="A..B", help="one seed, or a range")
+    parser.add_argument("--seeds", type=seed_range, default="1", metavar="A..B", help="one seed, or a range")
     parser.add_argument("--sender", choices=SENDERS, help="by default, they take turns")
     parser.add_argument("--timeline", action="store_true", help="print the timeline of an error")
     arguments = parser.parse_args()

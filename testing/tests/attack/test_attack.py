@@ -13,14 +13,12 @@ from testing.tests.attack.run import COMMAND, SENDERS, differences, run
 from testing.tests.life.neighbours.hostile_requests import declared_calls
 from tools.formats import codecs
 
-SEEDS = range(1, 101)
 #: Seeds with which a site has had frames held back, and has named producers that never send.
 SITE_SEEDS = (4,)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=pytest.mark.slow if seed <= 3 else pytest.mark.soak) for seed in SEEDS]
-)
+@pytest.mark.slow
+@pytest.mark.seeds([1, 2, 3], new=100)
 def test_the_others_work_again_once_the_attacker_is_retired(seed: int) -> None:
     sender = SENDERS[seed % len(SENDERS)]
     results, sent = run(sender, seed)

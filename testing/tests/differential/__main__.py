@@ -12,16 +12,12 @@ import time
 from testing.tests.differential.check import COMMAND, differences, reduced, report
 from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.plan import draw_plan
-
-
-def _seed_range(text: str) -> range:
-    first, _, last = text.partition("..")
-    return range(int(first), int(last or first) + 1)
+from tools.seeds import seed_range
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(COMMAND, description=__doc__)
-    parser.add_argument("--seeds", type=_seed_range, default="1", metavar="A..B", help="one seed, or a range")
+    parser.add_argument("--seeds", type=seed_range, default="1", metavar="A..B", help="one seed, or a range")
     parser.add_argument(
         "--mesh", action="store_true", help="run in a simulated mesh, not on the engine alone"
     )

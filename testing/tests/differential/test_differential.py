@@ -14,10 +14,8 @@ from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
 from testing.tests.differential.plan import DAY_S, LOSSES, Fault, draw_plan
 
-ENGINE_SEEDS = range(1, 301)
+ENGINE_SEEDS = range(1, 101)
 MESH_SEEDS = range(1, 31)
-#: Further seeds that have found faults in the order of timers, and in the writers of a key.
-REWIND_SEEDS = (149, 190, 231)
 #: With rewinds, its copy is behind two links, and has read results that are superseded later.
 LINK_SEED = 12
 
@@ -29,45 +27,24 @@ def check(seed: int, *, in_mesh: bool, with_rewinds: bool = False, has_link: boo
         pytest.fail(report(plan, found), pytrace=False)
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        ENGINE_SEEDS[:10],
-        range(114, 115),  # a left join holds a value for nine days
-        pytest.param(ENGINE_SEEDS[10:100], marks=pytest.mark.slow),
-        pytest.param(ENGINE_SEEDS[100:], marks=pytest.mark.soak),
-    ],
-    ids=str,
+@pytest.mark.seeds(
+    [*ENGINE_SEEDS[:10], *(pytest.param(seed, marks=pytest.mark.slow) for seed in ENGINE_SEEDS[10:])], new=500
 )
 @pytest.mark.parametrize("with_rewinds", [False, True], ids=["right code", "rewinds"])
-def test_the_engine_agrees_with_the_oracle(seeds: range, with_rewinds: bool) -> None:
-    for seed in seeds:
-        check(seed, in_mesh=False, with_rewinds=with_rewinds)
+def test_the_engine_agrees_with_the_oracle(seed: int, with_rewinds: bool) -> None:
+    check(seed, in_mesh=False, with_rewinds=with_rewinds)
 
 
-@pytest.mark.parametrize("seed", REWIND_SEEDS)
-def test_the_engine_agrees_with_the_oracle_for_seeds_that_have_failed(seed: int) -> None:
-    check(seed, in_mesh=False, with_rewinds=True)
-
-
-@pytest.mark.parametrize(
-    ("seed", "with_rewinds"),
-    [
-        pytest.param(*case, marks=pytest.mark.slow if case in ((1, False), (5, False)) else pytest.mark.soak)
-        for case in product(MESH_SEEDS, (False, True))
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.seeds([1, 5], new=30)
+@pytest.mark.parametrize("with_rewinds", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_a_mesh_agrees_with_the_oracle(seed: int, with_rewinds: bool) -> None:
     check(seed, in_mesh=True, with_rewinds=with_rewinds)
 
 
-@pytest.mark.parametrize(
-    ("seed", "with_rewinds"),
-    [
-        pytest.param(*case, marks=pytest.mark.slow if case == (LINK_SEED, True) else pytest.mark.soak)
-        for case in product(MESH_SEEDS, (False, True))
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.seeds([LINK_SEED], new=30)
+@pytest.mark.parametrize("with_rewinds", [True, pytest.param(False, marks=pytest.mark.soak)])
 def test_a_copy_behind_a_link_agrees_with_the_oracle_and_with_its_original(
     seed: int, with_rewinds: bool
 ) -> None:
@@ -87,7 +64,7 @@ def test_a_link_only_adds_to_a_plan_and_the_seeds_draw_every_kind_of_link() -> N
 
 
 def test_the_seeds_draw_every_stage_and_loss_and_an_outage_of_a_week() -> None:
-    plans = [draw_plan(seed, in_mesh=False) for seed in ENGINE_SEEDS[:100]]
+    plans = [draw_plan(seed, in_mesh=False) for seed in ENGINE_SEEDS]
     assert {stage.kind for plan in plans for stage in plan.stages} == {*KINDS, "check", "handler"}
     assert {plan.loss for plan in plans} == {*LOSSES, ""}
     outages_s = [

@@ -19,18 +19,14 @@ from testing.tests.life.actions.table import ACTIONS
 from testing.tests.life.known_failures import KNOWN_FAILURES
 from testing.tests.life.life import COMMAND, Life
 from testing.tests.life.scenario import Outcome
-
-
-def _seed_range(text: str) -> range:
-    first, _, last = text.partition("..")
-    return range(int(first), int(last) + 1)
+from tools.seeds import seed_range
 
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(COMMAND, description=__doc__)
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--seed", type=int, default=1, help="one life; with --minutes, the first")
-    which.add_argument("--seeds", type=_seed_range, metavar="A..B", help="these lives, with both ends")
+    which.add_argument("--seeds", type=seed_range, metavar="A..B", help="these lives, with both ends")
     which.add_argument(
         "--known", nargs="*", choices=KNOWN_FAILURES, metavar="NAME", help="known failures; default: all"
     )

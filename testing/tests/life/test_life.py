@@ -1,4 +1,4 @@
-"""Lives of the plant with fixed seeds.
+"""Lives of the plant.
 
 A seed always gives the same life, so these tests never fail by chance.
 """
@@ -41,8 +41,8 @@ def digests(seeds: str, hash_seed: int) -> list[str]:
     return [life["digest"] for life in json.loads(done.stdout)["lives"]]
 
 
-@pytest.mark.parametrize(
-    "seed", [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)]
+@pytest.mark.seeds(
+    [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)], new=60
 )
 def test_the_plant_keeps_its_promises(seed: int) -> None:
     check(Life(seed))
@@ -60,7 +60,7 @@ def test_clean_stops_repeat_no_call_of_a_handler() -> None:
 
 @pytest.mark.soak("three years for each seed; CI runs shorter lives")
 @pytest.mark.timeout(2400)
-@pytest.mark.parametrize("seed", range(1, 21))
+@pytest.mark.seeds([], new=20)
 def test_the_plant_runs_for_three_years_without_an_operator(seed: int) -> None:
     check(
         Life(
