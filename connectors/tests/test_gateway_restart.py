@@ -219,7 +219,6 @@ async def test_after_each_kind_of_refusal_the_last_accepted_version_starts(
     assert len(list((simulated_mesh.folder("gateway") / FOLDER).iterdir())) == 3
 
 
-@pytest.mark.slow
 async def test_a_gateway_that_starts_with_a_rejected_file_is_not_ready(
     simulated_mesh: SimulatedMesh, plant: Plant
 ) -> None:
