@@ -40,6 +40,7 @@ def descendants(process: subprocess.Popen[str]) -> list[psutil.Process]:
         return []
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "signals",
     [

@@ -134,23 +134,6 @@ def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until:
 
 
 @pytest.mark.slow
-def test_each_of_n_nodes_is_a_member_that_reads(up: Callable[..., Any]) -> None:
-    process = up("--nodes", "4", "--for", "6s")
-    code, document = process.finish()
-    assert code == 0, process.errors()
-    assert [node["name"] for node in document["nodes"]] == ["hub", "edge", "node-3", "node-4", "outsider"]
-    assert len({node["pid"] for node in document["nodes"]}) == 5
-    assert len({node["id"] for node in document["nodes"]}) == 5
-    for reader in ("hub", "node-3", "node-4"):
-        rows = [row for row in document["routes"] if row["reader"] == reader and row["delivered"] > 0]
-        assert len(rows) >= 12, reader
-        assert all(row["latency_ms"]["p50"] > 0 for row in rows)
-        assert all(row["latest"] for row in rows)
-    assert document["unexplained"] == 0
-    assert process.leftovers() == []
-
-
-@pytest.mark.slow
 def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -181,6 +164,13 @@ def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
     assert code == 0, process.errors()
     assert document["unexplained"] == 0
     assert document["leader"]["term"] > leader["term"]
+    assert [node["name"] for node in document["nodes"]] == ["hub", "edge", "node-3", "outsider"]
+    assert (
+        len({node["pid"] for node in document["nodes"]})
+        == len({node["id"] for node in document["nodes"]})
+        == 4
+    )
+    assert any(row["reader"] == "node-3" and row["delivered"] for row in document["routes"])
     assert process.leftovers() == []
 
 

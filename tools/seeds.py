@@ -3,7 +3,7 @@
 `@pytest.mark.seeds(range(20), new=100)` runs a test with these values of its parameter `seed`:
 
 - the given ones, which may be `pytest.param`s with markers;
-- those that `failed_seeds.txt` lists for it. If the test is `slow`, they have the marker `soak`;
+- those that `failed_seeds.txt` lists for it;
 - with `--new-seeds FIRST`, `new` consecutive ones from `FIRST` on, or by default as many as are given. With
   `--new-seeds A..B`, all of those. They have the marker `soak`, and each that fails is added to the file.
 """
@@ -59,8 +59,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     given: Iterable[Any] = marker.args[0]
     seeds = {seed if isinstance(seed, int) else seed.values[0]: seed for seed in given}
     new = _new_seeds(metafunc.config, marker.kwargs.get("new", len(seeds)))
-    kept_marks = [pytest.mark.soak] if test.get_closest_marker("slow") else []
-    for further, marks in ((_failed_seeds(test), kept_marks), (new, [pytest.mark.soak])):
+    for further, marks in ((_failed_seeds(test), []), (new, [pytest.mark.soak])):
         seeds |= {seed: pytest.param(seed, marks=marks) for seed in further if seed not in seeds}
     metafunc.parametrize("seed", list(seeds.values()))
 

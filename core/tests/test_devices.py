@@ -42,6 +42,7 @@ TOTALS: dict[str, Callable[[Pipeline[float]], Pipeline[Any]]] = {
 }
 
 
+@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", TOTALS)
 @given(readings=READINGS)

@@ -141,6 +141,7 @@ def test_merged_gaps_still_taint_the_keys_of_their_route(stage: str, producers: 
     assert consumer.tainted[:2] == [False, True]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("flood", FLOODS)
 @pytest.mark.parametrize("stage", SHARED_KEYS)
 def test_gaps_end_with_the_retirement(stage: str, flood: str) -> None:
@@ -162,6 +163,7 @@ def test_a_gap_in_a_table_ends_with_the_retirement() -> None:
     assert consumer.tainted == [True, False]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("flood", FLOODS)
 @pytest.mark.parametrize("build", [sums, lambda pipe: pipe.map(abs)], ids=["window", "map"])
 def test_gaps_end_with_the_retirement_behind_another_pipeline(build: Build, flood: str) -> None:

@@ -78,6 +78,7 @@ async def named(mesh: SimulatedMesh, what: str) -> set[str]:
     return {name for name in ("truck-1", "truck-2") if any(f" {name} " in line for line in lines)}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("retention", [None, "1d"])
 @pytest.mark.parametrize("schema", [UNCHECKED, OldPosition], ids=["same schema", "converted"])
 async def test_streams_and_history_skip_and_count_invalid_values(
@@ -102,6 +103,7 @@ async def test_streams_and_history_skip_and_count_invalid_values(
         assert [event.value.km for event in history] == [1, 2] and history.gaps
 
 
+@pytest.mark.soak_variants
 @each_of(["handler", "handler+partitions", "sink", "sink+failover", "pipe", "pipe+partitions", "queue"])
 async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_others_go_on(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -155,6 +157,7 @@ async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_other
     mesh.kill("tracker")
 
 
+@pytest.mark.soak_variants
 @each_of([f"{clock}+{place}" for clock in ("stuck", "ahead") for place in (*PLACES, "template")])
 async def test_a_wrong_clock_changes_no_window_of_another_device(
     simulated_mesh: SimulatedMesh, kind: str
@@ -262,6 +265,7 @@ async def test_invented_producers_have_one_share_of_dead_letters_and_their_write
     assert "a writer of truck-2/> has exceeded" in str((await mesh.status()).warnings)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("devices", [("north", None), (None, "north"), ("north", "south"), (None, None)])
 async def test_status_names_a_producer_whose_events_lack_the_device_for_an_interval_join(
     simulated_mesh: SimulatedMesh, devices: tuple[str | None, str | None]
@@ -278,6 +282,7 @@ async def test_status_names_a_producer_whose_events_lack_the_device_for_an_inter
     assert await named(mesh, "sends events without a device") == set(expected)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("keys", [("trip", None), (None, "trip"), (None, None)])
 async def test_status_names_a_producer_whose_events_lack_the_key_for_an_interval_join(
     simulated_mesh: SimulatedMesh, keys: tuple[str | None, str | None]

@@ -54,6 +54,7 @@ async def test_at_the_state_limit_the_oldest_windows_become_final_after_a_warnin
     assert not any("STATE_PARTIAL" in event.taints for event in list(results)[len(forced) :])
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("origin", ["key", "device"])
 async def test_a_device_that_invents_keys_or_origins_stops_no_window_of_another(
     simulated_mesh: SimulatedMesh, origin: Any

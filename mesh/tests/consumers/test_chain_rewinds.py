@@ -247,6 +247,7 @@ async def test_no_writer_supersedes_the_results_of_another_or_its_own_without_a_
     assert sorted(await chain.values(MINUTES)) == [5, 9]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("before", "after"),
     [({"partitions": 3}, {"partitions": 2}), ({}, {"failover": True}), ({"failover": True}, {})],

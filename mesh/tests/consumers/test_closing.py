@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 COPIES = route("plant/line/copies", int, retention="7d")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("pause_s", [0.0, 0.05, 0.15])
 async def test_results_are_published_at_whatever_step_of_a_checkpoint_it_is_closed(
     simulated_mesh: SimulatedMesh, pause_s: float

@@ -29,6 +29,7 @@ PIPELINES = ("map", "map+failover")
 KINDS = (*EFFECTS, *PIPELINES, "handler+partitions", "map+partitions", "queue+failover")
 
 
+@pytest.mark.soak_variants
 @each_of((*EFFECTS, "queue+failover"))
 async def test_retries_are_counted_and_a_redrive_survives_a_kill(
     simulated_mesh: SimulatedMesh, kind: str
@@ -54,6 +55,7 @@ async def test_retries_are_counted_and_a_redrive_survives_a_kill(
     assert await job.listed() == IDLE
 
 
+@pytest.mark.soak_variants
 @each_of(KINDS)
 async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_start(
     simulated_mesh: SimulatedMesh, kind: str
@@ -84,6 +86,7 @@ async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_s
     assert "no consumer" in (await mesh.command("consumer ls")).out
 
 
+@pytest.mark.soak_variants
 @each_of(KINDS[:-1])
 async def test_a_backward_seek_reads_again_but_never_skips_and_a_reset_begins_at_since(
     simulated_mesh: SimulatedMesh, kind: str
@@ -114,6 +117,7 @@ async def test_a_backward_seek_reads_again_but_never_skips_and_a_reset_begins_at
     await job.has_done(4)
 
 
+@pytest.mark.soak_variants
 @each_of(EFFECTS)
 async def test_an_event_that_always_fails_can_be_skipped_alone(
     simulated_mesh: SimulatedMesh, kind: str
@@ -132,6 +136,7 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(
     assert too_late.code == 1 and "has already processed the event" in too_late.json["refusal"]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("kind", "line", "advice"),
     [

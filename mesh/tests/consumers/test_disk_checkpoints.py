@@ -57,6 +57,7 @@ async def test_readers_get_the_results_of_a_restored_backup(
     await simulated_mesh.until(lambda: 123 in sums)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("transactions", range(3))
 async def test_a_crash_after_any_transaction_repeats_no_result(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, transactions: int

@@ -55,6 +55,7 @@ def add_up(graph: Graph) -> None:
     graph.pipe(NUMBERS).scan(lambda total, one: total + one, 0).into(TOTALS)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("sent", [False, True])
 @pytest.mark.real_server("one test of this feature uses a real server")
 async def test_outputs_of_the_last_commit_arrive_once(
@@ -145,6 +146,7 @@ async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> No
             await a.pipeline("totals", partitions=2)(add_up).ready(WAIT_S)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("mirrored", [False, True])
 async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, mirrored: bool) -> None:
     left = JoinInput(ORDERS, key=field("article"))
@@ -207,6 +209,7 @@ async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh:
         assert [one.value for one in totals] == [1, 3, 6]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("returns", ["newest", "outdated"])
 @pytest.mark.real_server("the server's own failures")
 async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_silently(

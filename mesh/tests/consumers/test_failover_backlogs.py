@@ -31,6 +31,7 @@ def sleeping(seconds: Callable[[int], float]) -> Callable[[int], int]:
     return slow
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("count", "seconds"),
     [(3000, lambda number: 0.001), (4, lambda number: 7.0), (1500, lambda number: 0.05 * (number > 1440))],
@@ -176,6 +177,7 @@ def totals(graph: Graph) -> None:
     graph.pipe(NUMBERS).window(100, aggregate=sum_()).map(int).into(RESULTS)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [0, 2])
 async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_keeps_it(
     plant: Plant, partitions: int

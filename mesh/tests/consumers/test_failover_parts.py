@@ -131,6 +131,7 @@ def test_placement_is_even_and_mostly_stays(nodes: int) -> None:
     assert sum(before[task] != after[task] for task in tasks) <= 2 * max(loads.values())
 
 
+@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.seeds(range(5))
 def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
@@ -214,6 +215,7 @@ def test_wiring_that_would_lose_events_is_refused() -> None:
         host.commit()
 
 
+@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "weighted_fair", "unordered"])
 @pytest.mark.seeds(range(3))

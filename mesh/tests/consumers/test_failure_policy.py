@@ -171,6 +171,7 @@ def checking(check: Callable[[int], int]) -> Any:
 # Functions
 
 
+@pytest.mark.soak_variants
 async def test_status_and_commands_work_while_it_waits_and_kills_between_attempts_count_nothing(
     job: Job,
 ) -> None:
@@ -257,6 +258,7 @@ async def test_a_result_that_the_clock_causes_follows_the_policy(job: Job) -> No
 # Actors
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "options",
     [
@@ -368,6 +370,7 @@ async def test_a_function_behind_a_thread_leaves_no_trace(job: Job) -> None:
     await job.has(100, 103, 123)
 
 
+@pytest.mark.soak_variants
 async def test_kills_in_threaded_ticks_and_failed_steps_change_the_state_once(job: Job) -> None:
     chance = random.Random(1)
 
@@ -399,6 +402,7 @@ async def test_kills_in_threaded_ticks_and_failed_steps_change_the_state_once(jo
     await job.has(*itertools.accumulate([1000, *range(1, 81)]))
 
 
+@pytest.mark.soak_variants
 async def test_an_actor_in_a_process_keeps_its_state(job: Job) -> None:
     await job.start(chain((Total, {"run": "process"})))
     await job.publish([100, -1, 20])
@@ -474,6 +478,7 @@ async def test_a_byte_stream_passes_between_actors_also_if_its_step_is_repeated(
     await job.has(3_000_000, 100_000)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "flow",
     [

@@ -22,6 +22,7 @@ async def failing_job(mesh: SimulatedMesh, kind: str, error: Exception) -> Job:
     return job
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("kind", ["sink", "handler", "map"])
 async def test_a_failure_is_logged_and_listed_as_retrying_until_it_ends(
     simulated_mesh: SimulatedMesh, kind: str, caplog: pytest.LogCaptureFixture
@@ -38,6 +39,7 @@ async def test_a_failure_is_logged_and_listed_as_retrying_until_it_ends(
     assert "cleared" in cleared and "cleared" not in opened
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("kind", ["handler", "map", "queue"])
 async def test_a_dead_letter_is_counted_once_however_often_it_is_redriven(
     simulated_mesh: SimulatedMesh, kind: str

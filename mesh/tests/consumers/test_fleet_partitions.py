@@ -58,6 +58,7 @@ def test_the_trucks_of_these_tests_are_in_all_partitions() -> None:
         assert all(any(Partition(n, total).has(FUEL.of(name).addr) for name in TRUCKS) for n in range(total))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_filtered", [True, False], ids=["by the broker", "by the reader"])
 async def test_each_worker_downloads_only_its_devices(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, is_filtered: bool
@@ -112,6 +113,7 @@ async def test_the_lag_and_the_losses_of_the_partitions_add_up(simulated_mesh: S
     assert [row["lag"] for row in await rows(mesh)] == [0, 0, 0]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("before", "after"), [(2, 3), (3, 0)])
 async def test_other_partitions_publish_each_window_once(
     simulated_mesh: SimulatedMesh, before: int, after: int

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 COUNT = 600
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "kind",
     [

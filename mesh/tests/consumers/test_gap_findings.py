@@ -57,6 +57,7 @@ async def test_late_events_are_reported_until_they_are_accepted_or_have_expired(
     assert not await findings(plant)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_redriven", [False, True])
 async def test_a_dead_letter_taints_its_own_result_behind_a_route(
     simulated_mesh: SimulatedMesh, is_redriven: bool
@@ -91,6 +92,7 @@ async def test_a_dead_letter_taints_its_own_result_behind_a_route(
     assert ("an event became a dead letter (key 'a', producer 'source')" in why.out) != is_redriven
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "options", [{}, {"partitions": 2, "by": {NUMBERS: None, PRICES: None}}], ids=["disk", "partitions"]
 )

@@ -123,6 +123,7 @@ async def test_a_window_over_5000_devices_is_exact_despite_duplicates_and_a_cras
     assert await final_totals(mesh, plant) == [(sum(fleet.published[0]), False)]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("options", [{}, {"partitions": 2}], ids=["whole", "partitions"])
 async def test_what_a_full_offset_cannot_deduplicate_is_tainted(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
@@ -164,6 +165,7 @@ class NullSink:
         pass
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("failover", [False, True], ids=["local", "failover"])
 async def test_a_checkpoint_has_only_the_devices_that_have_changed(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, failover: bool

@@ -55,6 +55,7 @@ async def add_one_at_a_time(plant: Plant, times: int) -> None:
         await plant.mesh.until(lambda: len(plant.results) > before, within=30)  # noqa: B023 - it is called at once
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "total",
     [

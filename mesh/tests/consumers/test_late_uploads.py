@@ -253,6 +253,7 @@ async def test_an_upload_is_billed_at_the_price_of_its_time(simulated_mesh: Simu
     assert await final_values(office, RESULTS, truck.name) == [10.0, 20.0]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("stage", ["scan", "process", "left join"])
 async def test_a_failure_for_an_event_that_has_waited_loses_no_other(
     simulated_mesh: SimulatedMesh, stage: str

@@ -184,6 +184,7 @@ async def test_a_timer_fetches_the_payload_that_it_releases(simulated_mesh: Simu
     assert sum(demand.fetches for demand in gate.graph.payloads.demand()) == 1
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("kind", "failover"), [("map", False), ("thread", False), ("thread", True)])
 async def test_both_nodes_can_crash_while_frames_wait(
     simulated_mesh: SimulatedMesh, kind: str, failover: bool

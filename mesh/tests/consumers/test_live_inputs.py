@@ -18,6 +18,7 @@ TICKS = mf.route("plant/line/ticks", int)
 TOCKS = mf.route("plant/line/tocks", int)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("options", [{}, {"failover": True}, {"partitions": 1}], ids=str)
 async def test_a_busy_live_input_does_not_starve_the_durable_one(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]

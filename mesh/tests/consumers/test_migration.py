@@ -140,6 +140,7 @@ async def test_of_several_disks_the_newest_checkpoint_moves(plant: Plant) -> Non
     assert [row[1:] for row in await listed(plant)] == [(True, 0)]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_rolled_back", [True, False])
 async def test_a_kill_after_any_step_continues_from_the_newest_checkpoint(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, is_rolled_back: bool

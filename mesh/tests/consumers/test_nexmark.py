@@ -83,6 +83,7 @@ def declare_all(partitions: int, node: Node) -> None:
             node.pipeline(query.name, failover=True)(query.install)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("partitions", "size", "kills", "seed"),
     [

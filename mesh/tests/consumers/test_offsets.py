@@ -240,6 +240,7 @@ async def test_latest_values_do_not_pile_up_while_a_pipeline_retries(
     assert seen == [0, 1, 19]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("kind", "clock"), [("handler", "+2s"), ("pipeline", "+2s"), ("handler", "-2s")])
 async def test_a_skip_leaves_out_exactly_the_own_events_that_were_stored(
     simulated_mesh: SimulatedMesh, kind: str, clock: str

@@ -31,6 +31,7 @@ class Peer:
         pass
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("kind", ["handler", "sink", "pipeline"])
 async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
     simulated_mesh: SimulatedMesh, kind: str
@@ -60,6 +61,7 @@ async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
     assert slow.counters["pending"] == slow.counters["offered"] > 10
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("way", ["node", "node.graph", "thread"])
 async def test_a_checkpoint_waits_for_what_its_handler_has_published(
     simulated_mesh: SimulatedMesh, way: str

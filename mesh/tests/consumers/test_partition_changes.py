@@ -56,6 +56,7 @@ async def task_names(plant: Plant) -> list[str]:
     return [row["task"] for row in (await plant.mesh.command("consumer show sums --json")).json["consumers"]]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -75,6 +76,7 @@ async def test_no_event_is_lost_repeated_or_overtaken_in_a_rolling_deploy(
     await has_each_once_in_order(plant)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("writes", [2, 4], ids=["before the decision", "after the decision"])
 async def test_a_rollback_follows_a_crash_in_the_middle_of_the_change(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, writes: int

@@ -136,6 +136,7 @@ async def test_a_partition_that_moves_to_a_new_node_finishes_its_call_and_repeat
     assert sorted(begun) == list(range(24))
 
 
+@pytest.mark.soak_variants
 @KINDS
 async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_partition(
     plant: Plant, kind: str
@@ -172,6 +173,7 @@ async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_
     assert plant.results == ([2, 6, 4] if kind == "handler" else [1, 2, 3])
 
 
+@pytest.mark.soak_variants
 @KINDS
 async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
     numbers = NUMBERS.with_options(retention="20s")
@@ -236,6 +238,7 @@ async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_oth
     assert sorted(plant.results) == list(range(740))
 
 
+@pytest.mark.soak_variants
 @KINDS
 async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -273,6 +276,7 @@ async def test_an_offset_without_own_events_stays_within_the_retention(plant: Pl
     assert await total(plant, "missed") == 0
 
 
+@pytest.mark.soak_variants
 @KINDS
 async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> None:
     broken = {2}
@@ -291,6 +295,7 @@ async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> N
     await plant.source.share(NUMBERS).reached("processed", timeout=5)
 
 
+@pytest.mark.soak_variants
 @KINDS
 async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: str) -> None:
     async def has(*results: int) -> None:
@@ -342,6 +347,7 @@ async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant)
     assert (sorted(plant.results), sorted(silences)) == (list(range(130, 136)), list(range(6)))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("table", ["side input", "partitioned", "partitioned and mapped"])
 async def test_each_partition_joins_by_key_and_has_the_value_without_a_key(plant: Plant, table: str) -> None:
     mapped = route("plant", "shop", "mapped", schema=Schema.int(), layer="internal")
@@ -361,6 +367,7 @@ async def test_each_partition_joins_by_key_and_has_the_value_without_a_key(plant
     assert Counter(plant.results) == {100: 7, 200: 1}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("device", "partitioned"), [(None, 2), ("press", 2), ("press", 1)])
 async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(
     plant: Plant, device: str | None, partitioned: int
@@ -414,6 +421,7 @@ async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Pl
     assert Counter(bills)[8] == 1 and set(bills) == {7, 8}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_the_windows_of_a_partition_close_by_the_events_of_another(
     plant: Plant, is_killed: bool

@@ -37,6 +37,7 @@ def program(stages: Stages, **options: Any) -> Callable[[Any], object]:
     return failover_pipeline(lambda graph: stages(graph.pipe(NUMBERS)).map(int).into(RESULTS), **options)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "stages",
     [
@@ -54,6 +55,7 @@ async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> Non
     await plant.has([1, 3, 6])
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("stages", "result"),
     [
@@ -99,6 +101,7 @@ async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback
     assert alarms == [1, 301]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [0, 2])
 async def test_a_new_input_starts_at_its_first_event(plant: Plant, partitions: int) -> None:
     def declare(build: Callable[[Graph], object]) -> Callable[[Any], object]:

@@ -168,6 +168,7 @@ async def test_a_dropped_job_and_one_that_runs_too_long_are_failed_attempts(
     assert "dropped the job" in dropped.reason and "longer than 5 s" in timed_out.reason
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "round_robin_by_producer"])
 async def test_a_backoff_holds_up_only_its_own_key(simulated_mesh: SimulatedMesh, ordering: Any) -> None:
     (node,) = await start(simulated_mesh, "a")

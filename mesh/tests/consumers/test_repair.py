@@ -17,6 +17,7 @@ NUMBERS = mf.route("edge/line/numbers", int, retention="1d")
 COPIES = mf.route("worker/line/copies", int, retention="1d")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("record", "prefix", "options", "problem", "command"),
     [

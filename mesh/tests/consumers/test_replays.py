@@ -30,6 +30,7 @@ async def totals(node: mf.Node) -> list[float]:
     return [event.value for event in sorted(final, key=lambda event: event.time)]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("shape", ["local", "partitions", "two stages", "two pipelines"])
 async def test_one_rewind_adds_a_late_backlog(simulated_mesh: SimulatedMesh, shape: str) -> None:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
@@ -74,6 +75,7 @@ def daily_totals(node: mf.Node, r: mf.Route[float] = FUEL) -> Any:
     return node.pipe(r).key_by(lambda _: "fleet").window(every="1d", aggregate=mf.sum_())
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("reader", ["rewind", "new", "partitions", "stream", "lagging"])
 async def test_totals_are_complete_after_a_refill(simulated_mesh: SimulatedMesh, reader: str) -> None:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
@@ -108,6 +110,7 @@ async def test_totals_are_complete_after_a_refill(simulated_mesh: SimulatedMesh,
     )
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_retired", [False, True])
 async def test_expiry_neither_hides_an_offline_truck_nor_revives_a_retired_one(
     simulated_mesh: SimulatedMesh, is_retired: bool

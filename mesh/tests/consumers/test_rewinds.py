@@ -145,6 +145,7 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
     assert all(by_id[event.parents[-1]].time == event.time for event in again if event.route == ALARMS)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [2, 3], ids=["another width", "other partitions"])
 async def test_a_reset_state_is_rebuilt_without_publishing(plant: Plant, partitions: int) -> None:
     feed = Feed(plant, Random(1), NUMBERS, is_live=False)
@@ -178,6 +179,7 @@ async def test_an_unchanged_operator_keeps_the_state_of_expired_events(plant: Pl
     assert RESULTS not in partial
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("options", [MODES[0], MODES[2]], ids=["local", "partitions"])
 async def test_a_handler_seeks_by_event_time(plant: Plant, options: dict[str, Any]) -> None:
     handled: list[int] = []
@@ -291,6 +293,7 @@ async def test_an_operator_rewinds_compares_and_asks_why(plant: Plant) -> None:
     assert "route export" in (await mesh.command(f"why --route {ALARMS.text}", check=False)).out
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("options", "results"),
     [({}, [7, 7]), ({"latest": True}, [7, 14]), ({"retention": "7d"}, [7, 14])],

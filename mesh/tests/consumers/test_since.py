@@ -36,6 +36,7 @@ def test_it_takes_the_times_of_history(since: Position) -> None:
     assert ConsumerOptions.of("sums", since=since).start.event_time_ns == SINCE_NS
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "options", [{}, pytest.param({"partitions": 2}, marks=pytest.mark.slow)], ids=["local", "partitions"]
 )

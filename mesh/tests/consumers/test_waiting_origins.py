@@ -42,6 +42,7 @@ async def warnings(mesh: SimulatedMesh) -> list[str]:
     return [line for line in (await mesh.status()).warnings if "waiting for" in line]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["returns", "is retired"])
 async def test_an_offline_truck_is_named_until_it_returns_or_is_retired(

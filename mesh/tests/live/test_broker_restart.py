@@ -21,6 +21,7 @@ LEVEL = route("edge", "line", "level", schema=Schema.int())
 RATE_HZ = 2000
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("outage_s", [0.2, pytest.param(20, marks=pytest.mark.slow)])
 async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, outage_s: float

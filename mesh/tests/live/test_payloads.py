@@ -103,6 +103,7 @@ class Meter:
             writer.close()
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("size", [4 << 20, 1 << 30])
 @pytest.mark.real_server("one test of this feature uses a real server")
 async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path, size: int) -> None:

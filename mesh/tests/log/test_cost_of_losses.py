@@ -83,6 +83,7 @@ async def check_store(mesh: SimulatedMesh, route: mf.Route[Any], values: Sequenc
     assert not (await mesh.status()).problems
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("loss", ["of another device", "of its end", "in the middle"])
 async def test_a_device_transfers_only_what_the_broker_has_lost(
     simulated_mesh: SimulatedMesh, loss: str
@@ -162,6 +163,7 @@ async def test_two_outboxes_of_a_route_do_not_hide_each_others_losses(simulated_
     await check_store(mesh, results, [*range(-8, 0), *range(1, 9)])
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("lost_s", "voters"), [(3, ()), (45, ()), (45, ("hub",))])
 async def test_the_voter_continues_from_its_last_intact_position(
     simulated_mesh: SimulatedMesh,
@@ -205,6 +207,7 @@ async def start_meter(mesh: SimulatedMesh) -> mf.Node:
     return meter
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("has_lost_end", [False, True])
 async def test_new_events_wait_for_the_count_only_if_they_would_overtake_lost_ones(
     simulated_mesh: SimulatedMesh, counting: Counting, has_lost_end: bool

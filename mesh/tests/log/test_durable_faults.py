@@ -90,6 +90,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "IDLE_S", 0.2)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("loss", ["wiped", "rolled back"])
 @pytest.mark.real_server("the failures of the server's own store")
 async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Path, loss: str) -> None:
@@ -409,6 +410,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(
                 await parts_of(outsider).store.routes.log.entries([COUNTS]).poll()
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "limit", [{"retention_bytes": MIB}, {"retention_events": 8}, {"retention": "4s"}], ids=str
 )
@@ -639,6 +641,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
         await shared.close()
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("damage", ["flipped bit", "flipped bit, no reader", "truncated", "deleted stream"])
 @pytest.mark.real_server("the failures of the server's own store")
 async def test_a_damaged_store_is_noticed_and_refilled(

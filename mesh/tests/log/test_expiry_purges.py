@@ -103,6 +103,7 @@ async def test_a_failing_purge_delays_no_attestation_and_the_next_leader_complet
     await mesh.until(lambda: not stored_messages(mesh))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("has_table", [False, True])
 async def test_a_fleet_expires_without_a_filter_up_to_the_oldest_retained_message(
     simulated_mesh: SimulatedMesh, purges: Purges, monkeypatch: pytest.MonkeyPatch, has_table: bool
@@ -137,6 +138,7 @@ async def test_a_fleet_expires_without_a_filter_up_to_the_oldest_retained_messag
     assert not [subject for subject in purges.filters if "*" in subject]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("routes", [3, scrubber.FILTERS_MAX + 1])
 async def test_a_scrub_reads_all_routes_in_one_pass(
     simulated_mesh: SimulatedMesh, purges: Purges, monkeypatch: pytest.MonkeyPatch, routes: int

@@ -28,6 +28,7 @@ STATES = mf.route("plant/alarms/states", int, latest=True)
 COPIES = mf.route("plant/copies/all", int, retention="7d")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("failover", "partitions"), [(False, 1), (True, 2)])
 async def test_a_snapshot_on_a_route_with_retention_stops_no_reader(
     simulated_mesh: SimulatedMesh, failover: bool, partitions: int

@@ -160,6 +160,7 @@ async def test_input_that_expires_unread_taints_its_sum(simulated_mesh: Simulate
     assert await wait_for_sums(mesh, office, 1) == ["tainted"]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("to", ["now", "1s"])
 async def test_a_forward_seek_taints_the_open_window(simulated_mesh: SimulatedMesh, to: str) -> None:
     mesh = simulated_mesh
@@ -217,6 +218,7 @@ async def test_results_wait_for_a_refill(simulated_mesh: SimulatedMesh) -> None:
     assert await wait_for_sums(mesh, office, 3) == [1, 2, 3]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("fault", ["new disk", "too large"])
 async def test_events_that_never_reach_the_store_are_a_gap(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, fault: str
@@ -242,6 +244,7 @@ async def test_events_that_never_reach_the_store_are_a_gap(
     assert await wait_for_sums(mesh, office, 1) == ["tainted"]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("fate", "has_times"), [("lost", False), ("lost", True), ("refilled", True), ("read before", False)]
 )
@@ -275,6 +278,7 @@ async def test_the_last_appended_events_are_a_gap_while_the_store_lacks_them(
     assert (await wait_for_sums(mesh, office, 1, None))[0] == ("tainted" if fate == "lost" else 3)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("fate", ["restored", "replaced", "intact"])
 async def test_a_new_consumer_finds_the_lost_events_that_no_outbox_has(
     simulated_mesh: SimulatedMesh, tmp_path: Path, fate: str
@@ -323,6 +327,7 @@ async def publish_and_lose(mesh: SimulatedMesh, name: str, r: mf.Route[int], val
         stream.remove(seq)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("fate", "options"),
     [("accepted", {}), ("refilled", {"partitions": 2, "by": {FLEET: mf.device}}), ("read before", {})],
@@ -447,6 +452,7 @@ async def test_an_entry_whose_key_is_missing_is_a_gap(simulated_mesh: SimulatedM
     assert await wait_for_sums(mesh, office, 2, None) == ["tainted", 4]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("has_sent_all", [True, False])
 async def test_a_retired_node_with_a_temporary_folder_leaves_a_gap_unless_it_has_sent_all(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, has_sent_all: bool
@@ -485,6 +491,7 @@ async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_
     assert any(batch.late for batch in await read(office, ReaderOffset(), r.at_site("local"), own=False))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("offline_max", "expected"), [("30d", [3]), ("1h", ["tainted"])])
 async def test_results_wait_for_as_long_as_the_link_allows(
     simulated_mesh: SimulatedMesh, offline_max: str, expected: list[object]

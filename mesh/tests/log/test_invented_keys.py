@@ -68,6 +68,7 @@ async def test_events_under_invented_keys_become_dead_letters(simulated_mesh: Si
     await mesh.until(lambda: saved == [7, 8], within=5)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.mesh(rules="")
 @pytest.mark.parametrize("delivery", ["at_least_once", "latest"])
 async def test_a_key_from_before_its_permission_does_not_stop_the_reader_of_a_fleet(

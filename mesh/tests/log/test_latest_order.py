@@ -107,6 +107,7 @@ async def test_a_fleet_has_the_latest_values_of_devices_that_are_offline(
     assert values_of(await office.latest(levels)) == {("panel-1", None): 2, ("panel-2", None): 4}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("writer", ["publish", "append", "pipeline"])
 async def test_events_expire_and_the_latest_values_stay(simulated_mesh: SimulatedMesh, writer: str) -> None:
     mesh = simulated_mesh

@@ -46,6 +46,7 @@ async def test_an_outbox_keeps_a_backlog_for_as_long_as_the_broker(simulated_mes
     assert (await meter.history(LITRES)).values == [15]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("voter_delay_s", [1, 8])
 async def test_a_refill_is_not_late_if_the_writer_reconnects_before_the_voter(
     simulated_mesh: SimulatedMesh, voter_delay_s: int

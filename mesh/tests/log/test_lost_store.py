@@ -122,6 +122,7 @@ async def test_a_partial_loss_concerns_only_the_routes_that_lack_events(
     assert (len(past), past.gaps) == (10, ())
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("options", [{"retention": "100s"}, {"retention": "7d", "retention_events": 70}])
 async def test_expired_events_are_not_lost(simulated_mesh: SimulatedMesh, options: dict[str, Any]) -> None:
     mesh = simulated_mesh
@@ -196,6 +197,7 @@ async def test_the_confirmation_says_how_a_loss_affects_a_rewind(simulated_mesh:
     assert f"were lost (20 of {ENERGY.text})" in seek.err and "STATE_PARTIAL" in seek.err
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("case", ["confirmed", "unconfirmed", "killed", "partitioned"])
 async def test_a_join_of_refilled_events_is_tainted_and_reported(
     simulated_mesh: SimulatedMesh, case: str

@@ -28,6 +28,7 @@ async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: s
     return bridge
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("later", [0, 3])
 async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     simulated_mesh: SimulatedMesh, later: int
@@ -60,6 +61,7 @@ async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     assert handler.counters["dropped"] == {}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("first", ["office", "edge"])
 async def test_expired_events_that_a_restarted_producer_stores_again_are_not_missed(
     simulated_mesh: SimulatedMesh, first: str
@@ -124,6 +126,7 @@ async def test_a_offset_forgets_earlier_runs_and_still_knows_their_events(
     assert values(events) == list(range(runs))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_accepted", [False, True])
 async def test_a_lost_run_is_missed_until_it_returns_after_many_later_runs(
     simulated_mesh: SimulatedMesh, is_accepted: bool

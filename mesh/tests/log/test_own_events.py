@@ -39,6 +39,7 @@ async def restarted(mesh: SimulatedMesh, *, kill: bool = False) -> mf.Node:
     return await mesh.restart("meter")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("kill", [False, True])
 async def test_events_of_an_outage_count_once_with_placeholders_after_many_offline_restarts(
     simulated_mesh: SimulatedMesh, kill: bool

@@ -173,6 +173,7 @@ async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> 
     assert await stored(mesh) == [1, 2, 3]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [0, 2])
 @pytest.mark.parametrize("count", [25, 36])
 async def test_work_on_another_host_stores_its_state_and_results_again(

@@ -117,6 +117,7 @@ async def test_an_unsent_report_delays_nobody(simulated_mesh: SimulatedMesh) -> 
         assert edge.share(LITRES).counters["unsent"] == 0
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("shares", [False, True])
 async def test_a_restarted_node_goes_on_reporting_until_the_route_is_purged(
     simulated_mesh: SimulatedMesh, shares: bool
@@ -251,6 +252,7 @@ async def test_a_retired_node_stops_counting_after_its_last_event(
     assert sums == [15]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("options", [{}, {"failover": True, "partitions": 2}], ids=["local", "partitions"])
 async def test_a_fleet_total_becomes_final_when_the_missing_truck_is_retired(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
@@ -295,6 +297,7 @@ async def test_all_windows_of_a_retired_truck_close_although_no_other_truck_writ
     assert sums == [1, 2, 3]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("width_s", [2, 40], ids=["after its window", "inside its window"])
 async def test_a_partition_whose_only_truck_is_retired_delays_no_total(
     simulated_mesh: SimulatedMesh, width_s: int

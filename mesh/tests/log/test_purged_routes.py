@@ -27,6 +27,7 @@ async def stored(mesh: SimulatedMesh) -> list[int]:
     return list((await office.history(LITRES)).values)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("end", "idle_s"), [("stop", 1), ("stop", 20), ("kill", 0), ("none", 0)])
 async def test_neither_the_producer_nor_a_refill_stores_purged_events_again(
     simulated_mesh: SimulatedMesh, end: str, idle_s: int

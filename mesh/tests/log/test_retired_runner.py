@@ -133,6 +133,7 @@ async def attacked(
     return kiln, paged
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("attack", "is_standby"),
     [(store_future_outputs, False), (store_future_outputs, True), (store_future_runs, False)],
@@ -147,6 +148,7 @@ async def test_forged_outputs_suppress_none_after_the_retirement(
     assert [value for value in paged if value > 0] == [1, 2, 3]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("attack", "is_standby", "problem"),
     [

@@ -146,6 +146,7 @@ async def invent_token(thief: mf.Node) -> None:
     await store_reports_as(thief, BILL, {ProducerId.named("token", group=group): report})
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "attack",
     [
@@ -217,6 +218,7 @@ async def test_unregistering_a_consumer_without_nodes_ends_its_origins(simulated
     assert await totals(mesh, after_ns) == [(1, False)] * 2
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("token", [2**30, 0], ids=["with failover", "without failover"])
 async def test_no_rewind_waits_for_a_task_that_a_retired_node_has_invented(
     simulated_mesh: SimulatedMesh, token: int

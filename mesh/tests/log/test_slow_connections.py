@@ -228,6 +228,7 @@ def matrix(readers: Sequence[Reader], *cheap: tuple[Reader, int, int]) -> list[A
     return [pytest.param(*case, marks=() if case in usual else pytest.mark.soak) for case in cases]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("reader", "bytes_per_s", "entry_bytes"),
     matrix(
@@ -303,6 +304,7 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
     return got
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("kind", ["failover", "partitions", "queue"])
 @pytest.mark.parametrize(
     ("bytes_per_s", "events"),
@@ -409,6 +411,7 @@ async def test_a_reader_adapts_when_the_rate_drops(office: Office) -> None:
     assert not losses(office.mesh)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("bytes_per_s", "entry_bytes"), [(8000, 64 * KIB), (KBIT_256, 512 * KIB)])
 async def test_an_entry_that_takes_longer_than_every_timeout_arrives_once(
     office: Office, bytes_per_s: int, entry_bytes: int
@@ -482,6 +485,7 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
     await office.has_all(1)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("bytes_per_s", "routes"),
     [(KBIT_256, 1), (KBIT_256, 4), pytest.param(MBIT_16, 1, marks=pytest.mark.soak)],

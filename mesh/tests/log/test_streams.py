@@ -257,6 +257,7 @@ async def test_one_quota_covers_all_streams(simulated_mesh: SimulatedMesh) -> No
     await mesh.until(lambda: disk_of(mesh).size_bytes > 1_600_000)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("alias", ["fleet", "results", "default"])
 async def test_a_total_with_failover_is_exact_after_the_loss_of_its_inputs_results_or_checkpoints(
     simulated_mesh: SimulatedMesh, alias: str

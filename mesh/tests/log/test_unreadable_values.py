@@ -39,6 +39,7 @@ def collect(reader: mf.Node, route: mf.Route[Any]) -> tuple[list[Any], Any]:
     return values, reader.read(route) if route.latest else reader.read(route, since="first")
 
 
+@pytest.mark.soak_variants
 @ROUTES
 @pytest.mark.parametrize("owner", ["tank", "{tank}"])
 async def test_a_value_that_ignores_the_declaration_stops_no_reader(
@@ -73,6 +74,7 @@ async def test_a_value_with_a_forbidden_taint_stops_no_reader(
     assert bridge.counters["dropped"] == {"link_loss": 1}
 
 
+@pytest.mark.soak_variants
 @ROUTES
 @pytest.mark.parametrize("is_running", [False, True])
 async def test_a_newer_version_pauses_a_reader_only_while_its_writer_owns_the_route(

@@ -75,6 +75,7 @@ def test_each_delay_after_each_event_is_reported_within_its_bound(age_s: int) ->
             assert fired_s <= event_s + 2 * delay_s + 7 + age_s
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("max_age", [None, "20s", "unbounded"])
 async def test_an_alarm_is_on_time_for_each_kind_of_writer(
     simulated_mesh: SimulatedMesh, max_age: str | None
@@ -146,6 +147,7 @@ async def test_a_busy_writer_with_a_maximum_age_closes_the_windows_of_passing_de
     assert (await finals(office))[0] == (50, False)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("rows", [3, 1000], ids=["one read", "several reads"])
 @pytest.mark.parametrize("unit", ["key", "partition"])
 async def test_a_source_holds_totals_back_while_it_catches_up(
@@ -181,6 +183,7 @@ async def test_a_rejected_reading_taints_only_its_own_window(simulated_mesh: Sim
     assert await finals(office) == [(1, True), (2, False), (3, False), (9, True), (6, False)]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_all_backlogs_are_announced_before_any_is_sent(
     simulated_mesh: SimulatedMesh, restarts: bool
@@ -226,6 +229,7 @@ async def test_the_first_fault_of_an_offline_truck_is_joined(simulated_mesh: Sim
     assert list((await office.history(RESULTS)).values) == [7, 7, 7]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("has_log", [True, False])
 async def test_a_successor_closes_the_gap_of_a_retirement_as_far_as_it_replays(
     simulated_mesh: SimulatedMesh, has_log: bool
@@ -286,6 +290,7 @@ async def test_stamps_do_not_go_back_after_a_small_step(
     assert not await stated_gaps(office)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("fault", ["+1h", "-1h", "1970", "1970 until a restart", "downtime"])
 async def test_a_large_step_is_a_gap_where_its_events_belong(
     simulated_mesh: SimulatedMesh, fault: str
@@ -315,6 +320,7 @@ async def test_a_large_step_is_a_gap_where_its_events_belong(
     assert not any(gap.since_ns <= earlier.time <= gap.until_ns for gap in gaps)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("fault", ["refill", "outage", "outage with a restart"])
 async def test_a_clock_that_was_ahead_makes_no_reading_late_once_its_times_have_passed(
     simulated_mesh: SimulatedMesh, fault: str
@@ -343,6 +349,7 @@ async def test_a_clock_that_was_ahead_makes_no_reading_late_once_its_times_have_
     assert [litres for litres, _ in await finals(office)] == [1, 2, 4, 8]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("end", ["stopped", "killed", "may be offline"])
 async def test_only_an_unexpected_silence_taints_a_total(simulated_mesh: SimulatedMesh, end: str) -> None:
     mesh = simulated_mesh

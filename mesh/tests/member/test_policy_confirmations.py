@@ -36,6 +36,7 @@ class HostileBroker:
         monkeypatch.setattr(ClientConnection, "_deliver", intercept)
 
 
+@pytest.mark.soak_variants
 def test_a_node_that_has_missed_a_change_is_not_confirmed_and_fetches_it(
     monkeypatch: pytest.MonkeyPatch, voters: list[str]
 ) -> None:
@@ -60,6 +61,7 @@ def test_a_node_that_has_missed_a_change_is_not_confirmed_and_fetches_it(
     simulate(scenario, voters=voters)
 
 
+@pytest.mark.soak_variants
 def test_confirmations_can_neither_be_replayed_nor_be_saved_for_later(
     monkeypatch: pytest.MonkeyPatch, voters: list[str]
 ) -> None:

@@ -91,6 +91,7 @@ async def problems(mesh: SimulatedMesh) -> str:
     return " ".join(map(str, (await mesh.status()).problems))
 
 
+@pytest.mark.soak_variants
 @each(KEEPING_STATE)
 async def test_a_new_reader_converts_old_events(simulated_mesh: SimulatedMesh, change: Change) -> None:
     shop, live, stored = await simulated_mesh.start("shop", "live", "stored")
@@ -103,6 +104,7 @@ async def test_a_new_reader_converts_old_events(simulated_mesh: SimulatedMesh, c
     assert repr(got) == repr([[change.new_value] * 2] * 2)
 
 
+@pytest.mark.soak_variants
 @each(COMPATIBLE)
 async def test_an_old_reader_goes_on_after_a_compatible_change(
     simulated_mesh: SimulatedMesh, change: Change
@@ -117,6 +119,7 @@ async def test_an_old_reader_goes_on_after_a_compatible_change(
     assert got == [[change.old_value] * 2] * 2
 
 
+@pytest.mark.soak_variants
 @each(INCOMPATIBLE)
 async def test_an_incompatible_producer_is_refused(simulated_mesh: SimulatedMesh, change: Change) -> None:
     shop = await simulated_mesh.start("shop")
@@ -255,6 +258,7 @@ def binding(schema: Schema[Any], **options: Any) -> WriteBinding[Any, Any]:
     return WriteBinding.logical("shop", "sales", "order", schema=schema, **options)
 
 
+@pytest.mark.soak_variants
 @each(KEEPING_STATE)
 async def test_a_request_of_an_old_caller_is_converted(simulated_mesh: SimulatedMesh, change: Change) -> None:
     asked: list[Any] = []
@@ -325,6 +329,7 @@ async def upgrade_a_window(mesh: SimulatedMesh, change: Change, run: Any) -> tup
     return run(await mesh.restart(worker), change.new), seen
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("run", "name"),
     [(run_with_failover, name) for name in KEEPING_STATE]
@@ -337,6 +342,7 @@ async def test_saved_values_are_converted(simulated_mesh: SimulatedMesh, run: An
     assert seen[1] == repr([change.new_value] * 2)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("run", RUNNERS)
 async def test_state_is_refused_after_a_change_with_a_mapper(simulated_mesh: SimulatedMesh, run: Any) -> None:
     simulated_mesh.allow_failures("saved state of last")

@@ -59,6 +59,7 @@ async def conflicts(mesh: SimulatedMesh) -> list[str]:
     return [problem for problem in (await mesh.status()).problems if "has declared" in problem]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("original", "other", "sides"),
     [

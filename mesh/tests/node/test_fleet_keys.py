@@ -37,6 +37,7 @@ def _values(latest: Any) -> dict[Any, float]:
     return {full_key: event.value for full_key, event in latest.items()}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("options", [{}, {"partitions": 3}], ids=["one task", "partitions"])
 async def test_a_window_has_one_result_for_each_site_and_tag(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
@@ -79,6 +80,7 @@ async def test_queries_select_by_device_and_by_key(
     assert (head[1:4], row[1:4]) == (["device", "key", "value"], ["site-2", "speed", "102.0"])
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("readings", [TAGS, COPIES], ids=["placeholder", "results"])
 async def test_a_partitioned_table_reaches_every_reading_that_it_applies_to(
     simulated_mesh: SimulatedMesh, readings: mf.Route[float]

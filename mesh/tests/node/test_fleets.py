@@ -149,6 +149,7 @@ async def test_a_pipeline_keeps_the_state_of_each_vehicle_over_a_crash(simulated
     assert pairs(await tracker.history(TOTALS)) == [("truck", 1), ("truck", 3), ("truck", 7), ("van", 10)]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [None, 2])
 async def test_work_that_fails_over_reads_a_fleet(
     simulated_mesh: SimulatedMesh, partitions: int | None

@@ -202,6 +202,7 @@ def pipeline(route: mf.Route[int], node: mf.Node, factor: int) -> Consumer:
     return node.pipeline("scale")(lambda graph: graph.pipe(route).map(mf.value * factor).into(TOTALS))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("route", [SPEEDS, STORED], ids=["live", "durable"])
 @pytest.mark.parametrize("cell", [handler, pipe, pipeline])
 async def test_a_notebook_cell_that_runs_again_is_told_how_to_replace_its_consumer(

@@ -66,6 +66,7 @@ async def test_what_cannot_be_a_consumer_is_refused(simulated_mesh: SimulatedMes
         office.pipe(FEES).map(abs).into(BILLS)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("failover", [False, True])
 async def test_a_consumer_reads_and_publishes_live_and_latest_routes(
     simulated_mesh: SimulatedMesh, failover: bool
@@ -113,6 +114,7 @@ async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: S
     await bridge.reached("processed", 3)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "outage",
     ["restart", "cut", "cut of all", "takeover"],

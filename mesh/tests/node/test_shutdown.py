@@ -130,6 +130,7 @@ async def seconds_to_stop(mesh: SimulatedMesh, name: str = "billing") -> float:
     return mesh.elapsed_s - began_s
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("kind", DURABLE_KINDS)
 async def test_running_code_finishes_once_and_the_next_event_waits_for_the_restart(
     simulated_mesh: SimulatedMesh, kind: str
@@ -193,6 +194,7 @@ async def test_a_served_call_finishes_and_a_queued_one_is_declined(simulated_mes
     assert (billing.charged, await receipts(shop)) == ([1], [1])
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("kind", ["handler", "thread", "sink", "queue", "map", "actor"])
 async def test_code_that_exceeds_the_timeout_is_logged_and_runs_again(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str

@@ -84,6 +84,7 @@ async def test_a_retry_on_another_node_is_no_second_event(simulated_mesh: Simula
     assert handled == stored == values + (await read(b, cursor))[0] == [1, 2, 3, 4]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("second", ["another node", "restarted", "many batches later", "indexed"])
 async def test_reused_numbers_are_rejected_by_a_node_that_does_not_remember_them(
     simulated_mesh: SimulatedMesh, second: str
@@ -275,6 +276,7 @@ async def test_a_token_follows_its_role_and_works_offline(simulated_mesh: Simula
     assert secret not in (await mesh.command("token ls --json")).out
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_tokens_end_with_the_grace_period_of_a_disconnected_node(
     simulated_mesh: SimulatedMesh, restarts: bool
@@ -306,6 +308,7 @@ async def test_tokens_end_with_the_grace_period_of_a_disconnected_node(
         await a.tokens.authenticate(revoked, grace="1h")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("damage", ["missing", "future", "other tokens"])
 async def test_saved_tokens_of_an_unknown_age_are_not_used(
     simulated_mesh: SimulatedMesh, damage: str

@@ -84,6 +84,7 @@ async def causes_of(panel: mf.Node, event: mf.Event[Any]) -> list[str]:
     return sorted(cause.event for cause in causes)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("build", [windows, sliding, actors])
 async def test_a_result_is_explained_after_a_failover(simulated_mesh: SimulatedMesh, build: Build) -> None:
     mesh = simulated_mesh

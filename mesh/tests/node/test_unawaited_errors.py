@@ -41,6 +41,7 @@ async def test_an_exceeded_quota_is_logged(
     assert "quota" in caplog.text
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("in_loop", [False, True])
 @pytest.mark.parametrize("use", ["dropped", "kept", "awaited"])
 async def test_the_error_of_a_reply_is_either_raised_or_logged_once(

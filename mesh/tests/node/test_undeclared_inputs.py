@@ -87,6 +87,7 @@ async def test_a_rule_declares_a_route_whose_producer_has_never_run(simulated_me
     assert await warned(simulated_mesh) == {name for name in inputs if name.startswith("wrong")}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("options", ["", 'accepts = ["engine/main/*", "engine/main/rare"]'])
 async def test_a_link_declares_what_it_has_received_or_accepts_by_name(
     simulated_mesh: SimulatedMesh, options: str

@@ -122,6 +122,7 @@ async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) 
             await until(lambda: directory.owners(ROUTES[0].address))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("count", [5, pytest.param(30, marks=pytest.mark.slow)])
 async def test_the_traffic_of_an_idle_node_does_not_grow_with_the_mesh(
     simulated_mesh: SimulatedMesh, count: int

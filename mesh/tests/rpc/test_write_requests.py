@@ -201,6 +201,7 @@ async def test_the_owner_has_its_part_of_the_time_that_is_left_when_it_is_found(
     assert write.wait_s <= (WAIT_S - passed_s) * OWNER_SHARE
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("time_ns", [2**63, -(2**63) - 1, 2**64 - 1])
 async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_taken(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, time_ns: int

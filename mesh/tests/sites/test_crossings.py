@@ -97,6 +97,7 @@ async def test_requests_to_a_site_without_a_direct_link_are_rejected_at_once(
     await assert_rejected(office.graph.payloads.aopen(events[0]))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("clock", ["-2h", "+2h"])
 async def test_a_call_or_a_setpoint_that_the_relay_holds_never_runs_after_its_deadline(
     simulated_mesh: SimulatedMesh, clock: str

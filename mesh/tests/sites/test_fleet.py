@@ -258,6 +258,7 @@ async def test_a_site_that_the_rules_no_longer_name_gets_sends_and_calls_nothing
     await centre.until(lambda: at_south and from_south, 300)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("table", "rotated"),
     [

@@ -75,6 +75,7 @@ def marked(events: Sequence[mf.Event[Any]] | mf.History[Any]) -> list[Any]:
     return [event.value for event in events if OUT_OF_ORDER in event.taints]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "options",
     ["", 'priority = ["edge/fuel/litres"]', 'priority = ["edge/fuel/prices"]', 'newest_first = ["edge/>"]'],

@@ -49,6 +49,7 @@ async def row_of(mesh: SimulatedMesh) -> Any:
     return row
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("before", "after"),
     [(0, 1), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (2, 0), (0, 0)))],

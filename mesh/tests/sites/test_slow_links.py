@@ -19,6 +19,7 @@ PICTURE_BYTES = 500_000
 DAY_S = 86_400
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("bytes_per_s", "delay_ms"), [(2000, 300), (8000, 600), (100_000, 600), (10**7, 5)])
 def test_a_backlog_fills_the_line_and_a_priority_event_overtakes_it(bytes_per_s: int, delay_ms: int) -> None:
     rules = LinkRules(priority=("alarm.>",))

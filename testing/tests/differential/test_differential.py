@@ -29,9 +29,7 @@ def check(seed: int, *, in_mesh: bool, with_rewinds: bool = False, has_link: boo
         pytest.fail(report(plan, found), pytrace=False)
 
 
-@pytest.mark.seeds(
-    [*ENGINE_SEEDS[:10], *(pytest.param(seed, marks=pytest.mark.slow) for seed in ENGINE_SEEDS[10:])], new=500
-)
+@pytest.mark.seeds(ENGINE_SEEDS, new=500)
 @pytest.mark.parametrize("with_rewinds", [False, True], ids=["right code", "rewinds"])
 def test_the_engine_agrees_with_the_oracle(seed: int, with_rewinds: bool) -> None:
     check(seed, in_mesh=False, with_rewinds=with_rewinds)
