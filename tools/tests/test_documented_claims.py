@@ -49,6 +49,19 @@ def test_a_page_names_tests_that_exist(page: str) -> None:
     assert named - known_tests() == set()
 
 
+def test_no_test_of_a_guarantee_or_a_claim_is_left_to_make_soak() -> None:
+    pages = (GUARANTEES, ROOT / "docs/contributing/security-claims.md", ROOT / "docs/contributing/parity.md")
+    named = {name for page in pages for name in re.findall(r"`(test_\w+)`", page.read_text())}
+    long_runs = {
+        name
+        for folder in FOLDERS
+        for path in (ROOT / folder).rglob("test_*.py")
+        for name in re.findall(r"^@pytest.mark.soak\(.*?def (test_\w+)", path.read_text(), re.M | re.S)
+    }
+    assert long_runs
+    assert named & long_runs == set()
+
+
 def test_every_security_claim_names_a_test() -> None:
     text = (ROOT / "docs/contributing/security-claims.md").read_text()
     rows = [line for line in text.splitlines() if line.startswith("| ") and not line.startswith("| claim")]

@@ -21,9 +21,8 @@ from testing.tests.life.life import Life
 pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).parents[3]
-#: Most take about 20 s of CPU time, and seed 1 takes 100 s. `make soak` runs many more.
-QUICK_SEEDS: Final = (8,)
-SLOW_SEEDS: Final = (1, 4)
+#: They take about 20 s of CPU time each, and others up to 100 s. `make soak` runs many more.
+SEEDS: Final = (8, 4)
 #: One of them has a link, which compresses encrypted bytes.
 #: So its digest shows any that are not from the seed.
 REPEATED_SEEDS: Final = "2..3"
@@ -43,9 +42,7 @@ def digests(seeds: str, hash_seed: int) -> list[str]:
     return [life["digest"] for life in json.loads(done.stdout)["lives"]]
 
 
-@pytest.mark.seeds(
-    [*QUICK_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)], new=60
-)
+@pytest.mark.seeds([*SEEDS, pytest.param(1, marks=pytest.mark.soak)], new=60)
 def test_the_plant_keeps_its_promises(seed: int) -> None:
     check(Life(seed))
 
