@@ -67,12 +67,12 @@ def _tests_a_package(path: Path, root: Path) -> bool:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Keep `make test` from importing files without quick tests, because it lacks their libraries."""
-    if config.option.markexpr != "quick" or not collection_path.match("test_*.py"):
+    if config.option.markexpr != "quick" or collection_path.suffix != ".py":
         return None
     source = collection_path.read_text(encoding="utf-8")
     if _tests_a_package(collection_path, config.rootpath):
         return True if _MARKS_WHOLE_FILE.search(source) else None
-    return None if "@pytest.mark.quick" in source else True
+    return None if "\n@pytest.mark.quick\n" in source else True
 
 
 def _is_later_variant(item: pytest.Item) -> bool:

@@ -16,6 +16,8 @@ from meshfold_connectors.conformance.harness import WAIT_S
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.probe import probe
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs/recipes/connectors.md"
 RECIPES = dict(re.findall(r"## ([^\n]*)\n.*?```toml\n(.*?)```", PAGE.read_text(), re.DOTALL))
 

@@ -52,6 +52,7 @@ def errors_of(*entries: str) -> str:
     return "\n".join(map(str, errors))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reads", "writes", "is_loop"),
     [

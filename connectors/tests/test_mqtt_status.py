@@ -15,6 +15,8 @@ from meshfold.connectors import MqttSink, MqttSource
 from meshfold.core.errors import ConfigError
 from meshfold_connectors.conformance.harness import NUMBERS, until
 
+pytestmark = pytest.mark.slow
+
 STATUS = "tanks/status"
 versions = pytest.mark.parametrize("version", ["5", "3.1.1"])
 

@@ -22,6 +22,8 @@ from meshfold_core.schema.changes import STEPS_MAX, StepBudget
 from meshfold_core.schema.codec import canonical
 from meshfold_core.schema.expanded_size import check_expanded_size
 
+pytestmark = pytest.mark.slow
+
 Shape = dict[str, Any]
 INTEGER: Final[Shape] = {"type": "integer"}
 #: The calls that a schema may cost: for each step of its expanded size, and in addition.
@@ -121,7 +123,6 @@ HOSTILE: Final[dict[str, Callable[[], dict[str, Any]]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", HOSTILE)
 def test_a_schema_that_expands_too_far_is_rejected(name: str) -> None:
     with counted_calls(2 * STEPS_MAX), pytest.raises(SchemaMismatch, match="too large"):
@@ -158,7 +159,6 @@ def test_the_names_of_protobuf_types_cannot_imply_any_number_of_packages() -> No
         mf.Schema.from_descriptor(descriptor({"message": "p0", "types": types}, "protobuf"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "shape",
     [record(*[{"$ref": "#"}] * 30), tagged_union(500), chain(6, array_or_map), nested(60)],
@@ -184,7 +184,6 @@ PARTS: Final[st.SearchStrategy[Shape]] = st.recursive(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(PARTS, min_size=DEFINITIONS, max_size=DEFINITIONS))
 def test_any_schema_is_rejected_or_costs_work_in_proportion_to_its_expanded_size(parts: list[Shape]) -> None:

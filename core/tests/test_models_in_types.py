@@ -12,6 +12,8 @@ from meshfold.core.errors import DecodeError, EncodeError, SchemaMismatch
 from meshfold_core.history.layout import Layout
 from meshfold_core.history.table import table_of
 
+pytestmark = pytest.mark.slow
+
 
 class Placed(BaseModel):
     kind: Literal["placed"] = "placed"

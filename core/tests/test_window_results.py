@@ -50,6 +50,7 @@ OUT = route("results", "test", "out", schema=Schema.float())
 BIDS = route("results", "test", "bids", schema=Schema.of(Bid))
 
 
+@pytest.mark.slow
 def test_the_mean_of_an_hour_for_20_sensors_has_a_small_state_and_ranges_as_parents() -> None:
     keys = [f"press-{number}" for number in range(20)] * 200
     sizes: list[int] = []
@@ -218,6 +219,7 @@ def test_a_silent_input_of_a_join_is_waited_for() -> None:
     assert counts == [3]
 
 
+@pytest.mark.slow
 def test_a_window_waits_for_the_slowest_of_many_sources() -> None:
     fleet = route("{truck}", "test", "speed", schema=Schema.float())
     trucks = [fleet.of(f"truck-{number}") for number in range(1100)]

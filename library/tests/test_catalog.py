@@ -15,6 +15,7 @@ from meshfold.library import Signal
 from meshfold_actors.templates.extensions import extension
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["signal", "geometry", "animation"])
 def test_the_example_of_each_template_starts(family: str) -> None:
     with Graph() as graph, Network(graph, "all") as net:
@@ -23,6 +24,7 @@ def test_the_example_of_each_template_starts(family: str) -> None:
         net.start()
 
 
+@pytest.mark.slow
 def test_a_network_of_templates_is_saved_and_loaded(tmp_path: Path) -> None:
     with Graph() as graph, Network(graph, "desk") as net:
         net.add("louder", template("signal.gain", factor=2))

@@ -15,6 +15,8 @@ from meshfold_actors.reflow.library import IMPORTED
 from meshfold_actors.templates import template_names
 from tools.parity import component_states
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_of_the_248_components_is_accounted_for_once() -> None:
     names = [name for group in component_states().values() for name in group]

@@ -56,7 +56,7 @@ def test_no_test_of_a_guarantee_or_a_claim_is_left_to_make_soak() -> None:
         name
         for folder in FOLDERS
         for path in (ROOT / folder).rglob("test_*.py")
-        for name in re.findall(r"^@pytest.mark.soak\(.*?def (test_\w+)", path.read_text(), re.M | re.S)
+        for name in re.findall(r"(?ms)^@pytest.mark.soak\(.*?def (test_\w+)", path.read_text())
     }
     assert long_runs
     assert named & long_runs == set()

@@ -38,6 +38,7 @@ async def stop(mesh: SimulatedMesh) -> float:
     return mesh.elapsed_s - began_s
 
 
+@pytest.mark.slow
 async def test_a_short_run_sends_what_an_offline_run_has_recorded(
     simulated_mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -62,6 +62,7 @@ async def in_pages(node: mf.Node) -> tuple[list[int], tuple[Gap, ...]]:
     return values, page.gaps
 
 
+@pytest.mark.slow
 async def test_any_damaged_events_are_a_gap_also_in_pages_and_in_a_fleet(
     simulated_mesh: SimulatedMesh,
 ) -> None:

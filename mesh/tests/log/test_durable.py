@@ -50,6 +50,7 @@ async def test_a_consumer_resumes_while_the_producer_is_away(mesh: LocalMesh) ->
         assert values(await consume_all(mesh, name="audit")) == list(range(200))
 
 
+@pytest.mark.slow
 async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("reader") as reader:
         shared = edge.share(COUNTS)

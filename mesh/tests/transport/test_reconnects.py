@@ -105,6 +105,7 @@ class OfflinePeer:
     async def close(self) -> None: ...
 
 
+@pytest.mark.slow
 async def test_sources_and_sinks_dial_an_offline_peer_rarely(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     mesh.allow_failures("ConnectionRefusedError")

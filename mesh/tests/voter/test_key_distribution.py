@@ -56,6 +56,7 @@ def hub_of(mesh: SimulatedMesh) -> mf.Node:
     return hub
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["retirement", "weekly rotation", "new rules"])
 async def test_the_leader_never_serves_all_members_in_one_turn(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, cause: str
@@ -77,6 +78,7 @@ async def test_the_leader_never_serves_all_members_in_one_turn(
     assert max(packets + notices) == 1
 
 
+@pytest.mark.slow
 async def test_a_member_gets_only_new_keys_and_has_all_after_a_restart_without_voters(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

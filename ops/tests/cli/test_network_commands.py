@@ -19,6 +19,8 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.cli.app import run
 from ops.tests.support.packing import network_source
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[3] / "docs"
 HEAD = 'format = "meshfold-network/1"\nname = "desk"\n'
 Command = Callable[..., str]
@@ -151,7 +153,6 @@ def test_commands_answer_in_json(meshfold: Command, monkeypatch: pytest.MonkeyPa
     assert document("network import graph.json a.toml")["changes"] == ["a: tpl_split is now split()"]
 
 
-@pytest.mark.slow
 @pytest.mark.covers("R18")
 def test_sigterm_drains_a_network_file(meshfold: Command) -> None:
     Path("desk.toml").write_text(
@@ -174,7 +175,6 @@ def peek(address: int) -> bytes:
 """
 
 
-@pytest.mark.slow
 def test_an_actor_that_crashes_the_process_is_named(tmp_path: Path) -> None:
     (tmp_path / "crashing.py").write_text(CRASHING)
     (tmp_path / "desk.toml").write_text(
@@ -195,7 +195,6 @@ def test_an_actor_that_crashes_the_process_is_named(tmp_path: Path) -> None:
     assert 'crashing.py", line 9 in peek' in ended.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.covers("R45")
 def test_the_network_of_the_guide_runs_on_two_nodes_and_is_watched(
     meshfold: Command, mesh: LocalMesh
@@ -237,7 +236,6 @@ class Check(Actor):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.covers("R45")
 def test_a_node_that_is_killed_loses_and_repeats_nothing(meshfold: Command, mesh: LocalMesh) -> None:
     Path("counting.py").write_text(COUNTING)

@@ -18,6 +18,8 @@ from meshfold_ops.cli.new import new_app
 from meshfold_ops.cli.voter_commands import rebuild
 from ops.tests.support.packing import network_source
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def precious(tmp_path: Path) -> Iterator[Path]:

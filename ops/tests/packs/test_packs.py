@@ -22,6 +22,8 @@ from meshfold_mesh.member.audit_log import parse_audit_log
 from meshfold_ops.packs.archive import write_archive
 from ops.tests.support.packing import NETWORK, network_source, source, wasm_source
 
+pytestmark = pytest.mark.slow
+
 KINDS = pytest.mark.parametrize("make", [network_source, wasm_source])
 
 
@@ -81,7 +83,6 @@ def test_a_pack_is_built_signed_loaded_and_used(
     assert Network.load(tmp_path / "desk.toml", packs=packs).describe() == net.describe()
 
 
-@pytest.mark.slow
 @pytest.mark.covers("R43")
 def test_a_template_of_a_pack_runs_in_a_process(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     packs.load(built(wasm_source(tmp_path), key))
