@@ -78,12 +78,13 @@ test-rust:
 test: $(UV)
 	$(SYNC) --no-dev --group test
 	$(MAKE) test-rust CRATES=--package=meshfold-consensus
+	echo 'test: only the quick tests run here. "make test-slow" runs the others, and "make ci" everything.'
 	$(PYTEST) $(PARALLEL) --maxprocesses $$(getconf _NPROCESSORS_ONLN) -m quick $(ARGS)
 
 IN_CI := not soak and not deploy and not rehearsal and not peers
 # The first command compiles the tests to bytecode. Otherwise each worker of pytest does it, at the same time.
 test-slow: bootstrap
-	$(PYTEST) --collect-only >/dev/null || true # the test run reports the errors
+	$(PYTEST) --collect-only $(ARGS) >/dev/null || true # the test run reports the errors
 	$(PYTEST) $(PARALLEL) -m "not quick and $(IN_CI)" $(ARGS)
 
 coverage: bootstrap

@@ -52,6 +52,7 @@ hypothesis.settings.load_profile("patient")
 
 _COLLECTED_TESTS = pytest.StashKey[set[str]]()
 _CPU_S_AT_SETUP = pytest.StashKey[float]()
+_WHOLE_MESH = ("integration", "test_whole_mesh.py")
 #: A test with one of these markers is not part of `make test`.
 _OTHER_COMMANDS = ("slow", "soak", "deploy", "rehearsal", "peers")
 _MARKS_WHOLE_FILE = re.compile(
@@ -59,20 +60,19 @@ _MARKS_WHOLE_FILE = re.compile(
 )
 
 
-def _tests_a_package(path: Path, root: Path) -> bool:
-    """Return whether a file is among the tests of a package of the product."""
-    package, *folders = path.relative_to(root).parts
-    return folders[:1] == ["tests"] and (root / package / "python").is_dir()
+def _may_have_quick_tests(path: Path, root: Path) -> bool:
+    """Return whether a file tests a package of the product, or the whole mesh."""
+    package, *rest = parts = path.relative_to(root).parts
+    return parts == _WHOLE_MESH or (rest[:1] == ["tests"] and (root / package / "python").is_dir())
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Keep `make test` from importing files without quick tests, because it lacks their libraries."""
     if config.option.markexpr != "quick" or collection_path.suffix != ".py":
         return None
-    source = collection_path.read_text(encoding="utf-8")
-    if _tests_a_package(collection_path, config.rootpath):
-        return True if _MARKS_WHOLE_FILE.search(source) else None
-    return None if "\n@pytest.mark.quick\n" in source else True
+    if not _may_have_quick_tests(collection_path, config.rootpath):
+        return True
+    return True if _MARKS_WHOLE_FILE.search(collection_path.read_text(encoding="utf-8")) else None
 
 
 def _is_later_variant(item: pytest.Item) -> bool:
@@ -93,7 +93,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if "simulated_mesh" in getattr(item, "fixturenames", ()):
         item.add_marker("in_simulation")
     markers = {marker.name for marker in item.iter_markers()}
-    if markers.isdisjoint(_OTHER_COMMANDS) and _tests_a_package(item.path, item.config.rootpath):
+    if "quick" in markers:
+        raise pytest.UsageError(f"{item.nodeid}: remove the marker quick, which only conftest.py sets")
+    if markers.isdisjoint(_OTHER_COMMANDS) and _may_have_quick_tests(item.path, item.config.rootpath):
         item.add_marker("quick")
 
 

@@ -26,10 +26,9 @@ def run(*command: str | Path, cwd: Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_a_new_app_passes_its_tests_and_is_not_overwritten(tmp_path: Path) -> None:
+def test_a_new_app_is_not_overwritten(tmp_path: Path) -> None:
+    """`make test-install` runs its tests."""
     assert run(*MESHFOLD, "new", "app", cwd=tmp_path).returncode == 0
-    tests = run(sys.executable, "-m", "pytest", cwd=tmp_path / "app")
-    assert tests.returncode == 0 and "2 passed" in tests.stdout, tests.stdout
     (tmp_path / "app/sensor.py").write_text("mine")
     assert run(*MESHFOLD, "new", "app", cwd=tmp_path).returncode == 2
     assert (tmp_path / "app/sensor.py").read_text() == "mine"

@@ -33,7 +33,6 @@ def stored_bytes(folder: Path) -> bytes:
     return b"".join(path.read_bytes() for path in (folder / "server").rglob("*.blk"))
 
 
-@pytest.mark.quick
 async def test_a_mesh_encrypts_denies_a_read_fails_over_crosses_a_link_and_exports_a_trace(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
