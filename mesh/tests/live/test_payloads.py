@@ -13,7 +13,7 @@ import pytest
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.store_faults import state_of
 from mesh.tests.support.storing import restart_server
-from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.waiting import POLL_S, WAIT_S, until
 from meshfold.core import Event, Route, Schema, route
 from meshfold.core.errors import (
     FrameRejected,
@@ -323,7 +323,10 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         await edge.store_payload(event, WAIT_S)
         edge.graph.payloads.evict(event)
         assert await asyncio.to_thread(read, hub, await from_store(hub, r), 0, 9) == DATA[:9]
-        assert (await state_of(hub, r)).size_bytes > len(DATA)
+        # The voter counts the chunks after the broker has stored them.
+        async with asyncio.timeout(WAIT_S):
+            while (await state_of(hub, r)).size_bytes <= len(DATA):  # noqa: ASYNC110 - it is remote
+                await asyncio.sleep(POLL_S)
         query = ChunkQuery(r.address, event.payload_reference or "", 1, 0)
         async with mesh.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied):
