@@ -434,9 +434,7 @@ impl Watermarks {
                 let number = self.number_of(port, origin, epoch, out);
                 if self.stage == 0 {
                     self.pass_writer(&key, after, number, out);
-                }
-                // A stage whose items keep their origins may still have keys that wait, for their expiry.
-                if self.stage != 0 || self.keys.get(&key).is_some() {
+                } else {
                     self.add_writer(&key, number, out);
                 }
             }
