@@ -2,12 +2,8 @@
 
 import asyncio
 
-import pytest
-
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
-
-pytestmark = pytest.mark.slow
 
 position = mf.route("truck-7/gps/km", float)
 silent = mf.route("tracker/fleet/silent", float)
