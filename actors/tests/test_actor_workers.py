@@ -592,6 +592,7 @@ def test_an_actor_cannot_wait_for_its_own_network(net: Network, run: Run) -> Non
     assert "do it in another thread" in reported(net, "failed").error
 
 
+@pytest.mark.soak_variants
 @pytest.mark.slow
 @HERE
 def test_closing_the_graph_ends_the_workers_and_frees_everything(run: Run) -> None:

@@ -165,6 +165,7 @@ ODD: list[Any] = [
 ]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("tries", [3, pytest.param(len(ODD), marks=pytest.mark.slow)])
 def test_odd_parameters_and_values_cause_typed_errors_only(tries: int) -> None:
     chance = random.Random(0)

@@ -143,6 +143,7 @@ def rotate(path: Path, way: str) -> None:
     path.write_bytes(b"")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.seeds(range(12))
 @pytest.mark.parametrize("pattern", ["data.csv", "data.csv*"])

@@ -202,6 +202,7 @@ async def test_an_input_that_nobody_publishes_is_a_warning(
     assert "which no node" not in (await simulated_mesh.command("status")).out
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("mistake", ["", "narrow output"])
 async def test_a_widened_input_keeps_its_windows_or_can_be_undone(
     simulated_mesh: SimulatedMesh, tmp_path: Path, mistake: str

@@ -176,6 +176,7 @@ async def test_the_rebuilt_actors_are_known_in_advance(line: Line, text: str, re
     assert rebuilt_actors(before, after) == rebuilt
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("place", ["broker", "offline", "local"])
 async def test_each_row_is_right_for_one_version(line: Line, place: str) -> None:
     def placed(text: str) -> str:
@@ -204,6 +205,7 @@ async def test_shorter_windows_leave_no_gap(line: Line) -> None:
     assert await line.rows(21) == [row(0), *(row(first, 2) for first in range(10, 22, 2))]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("step", "then"),
     [("_begin", FILE), ("_check_rewind", FILE), ("_end", DOUBLED)],
@@ -261,6 +263,7 @@ async def test_side_effects_are_not_repeated_so_the_open_window_is_tainted(line:
     assert line.calls == list(range(21)) and not any(event.taints for event in line.results("extras"))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_needed", [True, False])
 async def test_a_row_is_tainted_only_if_its_own_input_has_expired(line: Line, is_needed: bool) -> None:
     def expiring(text: str) -> str:

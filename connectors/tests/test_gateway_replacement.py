@@ -111,6 +111,7 @@ class Store:
             assert await self.rows(key) == expected
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
 async def test_a_log_that_survives_is_counted_once(
     simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool
@@ -164,6 +165,7 @@ async def test_the_first_window_is_tainted_if_the_log_is_lost(
     ]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
 async def test_the_time_from_a_retirement_to_the_new_log_is_a_gap(
     simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool
@@ -274,6 +276,7 @@ async def test_files_in_the_wrong_order_are_reported(simulated_mesh: SimulatedMe
     assert "has gaps in store/cold/raw" in warning and "--backward" in warning
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
 @pytest.mark.parametrize("is_running", [False, True], ids=["image of a stopped node", "of a running node"])
 async def test_a_restored_gateway_counts_each_reading_once(
@@ -321,6 +324,7 @@ async def test_totals_do_not_wait_for_a_backlog_that_a_restore_has_lost(
     await mesh.until(lambda: totals == [1, 1, 1, 1], within="15s")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_only_task", [True, False], ids=["to the pipeline", "to all outboxes"])
 async def test_a_slow_response_of_the_voters_causes_no_gap_after_a_restore(
     simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_only_task: bool
@@ -349,6 +353,7 @@ async def test_a_slow_response_of_the_voters_causes_no_gap_after_a_restore(
     assert not await store.gaps(ROWS)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
 async def test_what_a_restored_gateway_repeats_offline_is_a_gap(
     simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool
@@ -373,6 +378,7 @@ async def test_what_a_restored_gateway_repeats_offline_is_a_gap(
     assert "repeat" in [gap.reason for gap in (await store.office.history(route)).gaps]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
 @pytest.mark.parametrize("restores", [True, False], ids=["restored", "killed"])
 async def test_a_poller_has_a_gap_only_if_it_was_restored(
@@ -422,6 +428,7 @@ async def test_the_windows_of_a_renamed_key_are_tainted(
     assert [is_partial for *_, is_partial in await store.rows("north")] == [True, True, True, False]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
 @pytest.mark.parametrize("restores", [True, False], ids=["restored", "killed"])
 async def test_what_a_restored_gateway_sends_without_voters_is_a_gap(

@@ -152,6 +152,7 @@ async def test_a_new_field_is_one_edit_in_one_file(simulated_mesh: SimulatedMesh
     assert not (await mesh.status()).problems
 
 
+@pytest.mark.soak_variants
 @pytest.mark.mesh(rules="")
 @pytest.mark.parametrize("recorder", [RECORDER, WITH_SCHEMA], ids=["rules", "own"])
 async def test_no_device_changes_the_columns_of_its_fleet(

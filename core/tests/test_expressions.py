@@ -225,6 +225,7 @@ def check(name: str, a: Any, b: Any) -> None:
         assert [repr(one) for one in many] == 2 * as_python(wanted)[0], (expr, a, "as columns")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(OPERATIONS))
 def test_arithmetic_is_that_of_python_at_the_edges(name: str) -> None:

@@ -126,6 +126,7 @@ async def test_an_idle_writer_sends_little_while_others_write(mesh: SimulatedMes
     assert (mesh.network_bytes("idle") - before) * DAY_S / 600 < 14e6
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("hertz", "count", "limit"), [(1, 60, Cost(5900, 30_000)), (100, 1000, Cost(1100, 10_000))]
 )

@@ -293,6 +293,7 @@ async def test_a_handler_and_a_reader_of_one_route_can_start_before_its_producer
     assert await problems(mesh) == ""
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("ending", ["stop", "kill"])
 async def test_what_a_handler_has_published_is_not_lost_behind_a_full_outbox(
     mesh: SimulatedMesh, ending: str

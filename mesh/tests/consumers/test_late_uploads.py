@@ -169,6 +169,7 @@ async def test_a_roll_up_counts_a_corrected_window_once(simulated_mesh: Simulate
     assert [sum((await office.history(route)).values) for route in (RESULTS, OTHER)] == [4.0, 4.0]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("stage", ["debounce", "throttle"])
 async def test_a_backlog_is_paced_like_live_events(simulated_mesh: SimulatedMesh, stage: str) -> None:
     mesh = simulated_mesh

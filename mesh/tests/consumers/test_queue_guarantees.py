@@ -75,6 +75,7 @@ async def test_prefetched_jobs_use_no_attempt_when_a_worker_closes(simulated_mes
     assert (snapshot.depth, snapshot.dead) == (7, 3)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("works_s", "crashes"), [(0.0, 3), (2.0, 2)])
 async def test_a_job_that_kills_its_worker_takes_no_other_job_with_it(
     simulated_mesh: SimulatedMesh, works_s: float, crashes: int

@@ -95,6 +95,7 @@ def test_a_lookup_gives_the_values_of_its_site_after_an_outage(options: str) -> 
     simulate(scenario)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("at_home", ["edge/fuel/prices", "edge/fuel/*"])
 def test_a_link_keeps_the_order_and_refills_with_two_streams_at_both_sites(at_home: str) -> None:
     async def scenario(centre: SimulatedMesh) -> None:
@@ -249,6 +250,7 @@ def test_the_time_of_storage_at_home_limits_a_clock_that_is_ahead() -> None:
     simulate(scenario)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.seeds([1, 2], new=18)
 def test_the_order_survives_outages_kills_refills_and_a_full_memory(
     seed: int, monkeypatch: pytest.MonkeyPatch

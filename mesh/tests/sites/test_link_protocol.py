@@ -297,6 +297,7 @@ def test_a_full_disk_confirms_nothing_that_it_does_not_hold(tmp_path: Path) -> N
         assert sim.b.stored == sim.a.published
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("stores", [True, False])
 @pytest.mark.parametrize("newest_first", [(), (">",)])
 def test_the_journal_keeps_twice_the_quota_of_a_site_and_loses_nothing(
@@ -358,6 +359,7 @@ def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
             assert len(incomplete) <= 2
 
 
+@pytest.mark.soak_variants
 @pytest.mark.seeds(SEEDS)
 def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
     with closing(Simulation(seed, LinkRules(newest_first=(">",), retention_s=20))) as sim:

@@ -154,6 +154,7 @@ async def test_the_history_of_another_site_has_the_gaps_that_a_producer_has_repo
     assert [gap.reason for gap in (await office.history(COPY)).gaps] == ["source"]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("fault", ["revoked", "short journal"])
 async def test_events_that_a_refill_of_a_copy_lacks_are_a_gap_unless_they_were_read(
     simulated_mesh: SimulatedMesh, fault: str

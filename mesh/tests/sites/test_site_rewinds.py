@@ -133,6 +133,7 @@ async def apply_fix(centre: SimulatedMesh) -> None:
     await centre.advance(12)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "options",
     [{}, {"partitions": 2}, {"node": "hub"}],

@@ -109,6 +109,7 @@ def consume(node: mf.Node, kind: str, cards: mf.Route[str] = CARDS) -> None:
         node.pipeline("cards", retry=retry)(build)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("kind", ["map", "inline", "thread", "handler", "sink"])
 async def test_each_attempt_is_a_span_and_a_dead_letter_is_marked(
     simulated_mesh: SimulatedMesh, spans: Spans, kind: str
@@ -226,6 +227,7 @@ class Introspect(mf.Actor):
             tick.done(out=span.span.hex() if (span := active_span()) else "")
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("run", ["inline", "loop", "process"])
 def test_a_sampled_tick_runs_in_its_span(graph: tuple[mf.Graph, Recorder], spans: Spans, run: Any) -> None:
     own, _ = graph

@@ -40,6 +40,7 @@ async def scraped(mesh: SimulatedMesh, metric: str, **labels: str) -> list[float
     ]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "route", [ORDERS, mf.route("shop/sales/{what}", int, retention="7d")], ids=["plain", "placeholder"]
 )

@@ -123,6 +123,7 @@ async def test_a_voter_list_needs_the_root_key_and_a_majority_and_never_goes_bac
         assert machines.voters_at("hub") == {"hub", "hub-2"}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("writes", [1, 2, 3])
 async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, writes: int

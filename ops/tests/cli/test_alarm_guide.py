@@ -31,6 +31,7 @@ def running(program: str, *arguments: str) -> Generator[None]:
             process.kill()
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("owner", ["line-7", "shared"])
 def test_the_second_controller_continues_the_alarm(mesh: mf.LocalMesh, owner: str) -> None:
     controller = CONTROLLER.replace("shared/", f"{owner}/")

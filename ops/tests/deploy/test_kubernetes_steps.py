@@ -96,6 +96,7 @@ def test_the_install_hook_does_not_replace_the_passphrase_of_a_backup(secrets: S
     assert secrets["unlock"] == kept and "root" not in secrets
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("finds_voters", "claim", "is_retired"),
     [(False, "other", False), (True, "state-demo-web-0", False), (True, "state-demo-web-ui-0", True)],
