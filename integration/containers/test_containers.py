@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
 Until = Callable[[Callable[[], Any], str], Any]
 
-pytestmark = pytest.mark.deploy
-
 ROUTE = "edge/test/number"
 #: How many events must arrive before a process is killed, and again after that.
 FLOW = 50
@@ -94,7 +92,7 @@ def check_ledgers(mesh: ContainerMesh, by_name: dict[str, dict[str, Any]], lives
     return lost
 
 
-@pytest.mark.slow  # This one also runs in CI, with the checkout in place of the image.
+@pytest.mark.slow  # This one runs in CI, with the checkout in place of the image.
 def test_edge_and_hub_exchange_events_that_the_broker_cannot_read(
     containers: ContainerMesh, until: Until
 ) -> None:
@@ -112,6 +110,7 @@ def test_edge_and_hub_exchange_events_that_the_broker_cannot_read(
     assert ROUTE in {row["route"] for row in opened["routes"]}
 
 
+@pytest.mark.deploy
 def test_three_containers_give_the_sealed_routes_that_up_gives_on_one_machine(
     engine: Any, until: Until
 ) -> None:
@@ -141,6 +140,7 @@ def test_three_containers_give_the_sealed_routes_that_up_gives_on_one_machine(
     assert not [name for name in names if name in seen]
 
 
+@pytest.mark.deploy
 def test_a_node_has_no_privileges_in_its_container(containers: ContainerMesh) -> None:
     script = (
         "import json, os, pathlib\n"
@@ -167,6 +167,7 @@ def test_a_node_has_no_privileges_in_its_container(containers: ContainerMesh) ->
     assert found["state"] == 0
 
 
+@pytest.mark.deploy
 def test_health_follows_the_broker_and_life_does_not(containers: ContainerMesh, until: Until) -> None:
     """A node is not ready while its NATS server is down, but it stays alive, so it is not restarted."""
 
@@ -194,6 +195,7 @@ def test_health_follows_the_broker_and_life_does_not(containers: ContainerMesh, 
         until(healthy, "Docker to call the edge healthy")
 
 
+@pytest.mark.deploy
 def test_the_broker_holds_no_part_of_the_mesh_but_its_configuration(containers: ContainerMesh) -> None:
     mounts = containers.nats.get_wrapped_container().attrs["Mounts"]
     assert [(mount["Destination"], mount["RW"]) for mount in mounts] == [("/broker", False)]
@@ -201,6 +203,7 @@ def test_the_broker_holds_no_part_of_the_mesh_but_its_configuration(containers: 
     assert b"authority" not in answer.output, "an edge holds no issuer"
 
 
+@pytest.mark.deploy
 def test_a_used_token_lets_nobody_else_in(containers: ContainerMesh) -> None:
     token = containers.edge.env["MESHFOLD_JOIN_TOKEN"]
     thief = containers.hub.get_wrapped_container().exec_run(
@@ -210,6 +213,7 @@ def test_a_used_token_lets_nobody_else_in(containers: ContainerMesh) -> None:
     assert b"used by another request" in thief.output
 
 
+@pytest.mark.deploy
 @pytest.mark.parametrize("victim", ["nats", "hub", "edge"])
 def test_after_docker_kill_events_flow_again_and_every_loss_is_explained(
     containers: ContainerMesh, until: Until, victim: str
@@ -241,6 +245,7 @@ def test_after_docker_kill_events_flow_again_and_every_loss_is_explained(
         assert sum(row["unknown_tail"] > 0 for row in found.values()) == 1
 
 
+@pytest.mark.deploy
 def test_a_cut_network_heals_and_what_was_lost_is_counted(containers: ContainerMesh, until: Until) -> None:
     until(lambda: flows(containers), "events at the hub")
     containers.cut(containers.edge)
@@ -259,6 +264,7 @@ def test_a_cut_network_heals_and_what_was_lost_is_counted(containers: ContainerM
     check_ledgers(containers, found, found)
 
 
+@pytest.mark.deploy
 def test_nothing_of_an_earlier_run_is_left(engine: Any) -> None:
     from integration.containers import docker_engine
 
