@@ -147,6 +147,37 @@ def test_a_timer_fires_early_after_the_publication_and_makes_nothing_late(stage:
     assert consumer.causes == []
 
 
+def test_an_early_timer_does_not_overtake_a_value_that_waits_to_be_sorted() -> None:
+    consumer = Consumer(lambda pipe: pipe.process(set_timer, 0, on_timer=ring, out_of_orderness="8s"))
+    consumer.publish("a", 0, 1, time=0)
+    consumer.publish("a", 5, 2, time=5)
+    for at in (12, 20):
+        consumer.clock("a", at, None)
+    assert consumer.results == [("a", 2, "early")]
+
+
+def test_a_state_does_not_expire_while_an_earlier_window_waits_for_a_new_writer() -> None:
+    consumer = Consumer(lambda pipe: sums(pipe, "2s").scan(mf.sum_(), expire="3s").map(int))
+    for writer, at in (("a", 1), ("a", 2), ("b", 3)):
+        consumer.publish(writer, at, key="shared")
+    for writer in "ab":
+        consumer.clock(writer, 20)
+    assert consumer.results == [("shared", 1), ("shared", 3)]
+
+
+def test_a_value_of_an_unknown_writer_is_late_only_if_a_timer_has_fired_without_it() -> None:
+    consumer = Consumer(TIMERS["process"])
+    consumer.publish("a", 0, 1, key="shared")
+    consumer.clock("a", 20)
+    consumer.publish("b", 30, 2, key="shared", time=15)
+    assert consumer.causes == []
+    consumer.publish("c", 30, 3, key="shared", time=5)
+    for writer in "abc":
+        consumer.clock(writer, 60)
+    assert consumer.results == [("shared", 1), ("shared", 3, "partial")]
+    assert consumer.causes == ["late"]
+
+
 @pytest.mark.parametrize("stage", TIMERS)
 def test_a_declared_age_makes_a_timer_exact_and_an_unbounded_one_lets_it_wait(stage: str) -> None:
     consumer = Consumer(TIMERS[stage])

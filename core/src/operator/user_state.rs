@@ -155,6 +155,9 @@ impl WithTime {
             // Its time advances no watermark, but the timers of its own key still come before it.
             item.origin.flags |= ORDERED;
         }
+        if self.watermarks.clock.fires_early {
+            self.watermarks.check_timers(&mut item, time, out);
+        }
         self.watermarks.record_publication(&mut item, time, out);
         self.watermarks.advance(&arrival, out);
         item.time = time;
@@ -164,8 +167,14 @@ impl WithTime {
     /// Pass the next key that is due to the callback. If there is none, pass the item that waits, and the progress.
     fn proceed(&mut self, waiting: Option<Item>, out: &mut Out) {
         self.watermarks.extend_gaps(out);
-        let passed =
-            (self.watermarks.take_due()).or_else(|| self.take_due_before(waiting.as_ref()?));
+        let passed = self.watermarks.take_due();
+        if let Some((key, due)) = &passed
+            && self.watermarks.clock.fires_early
+            && out.is_durable()
+        {
+            self.watermarks.record_timer(key, *due);
+        }
+        let passed = passed.or_else(|| self.take_due_before(waiting.as_ref()?));
         let is_early = passed.is_none();
         let Some((key, due)) = passed.or_else(|| self.watermarks.take_early(out)) else {
             if let Some(item) = waiting {

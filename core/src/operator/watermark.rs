@@ -434,7 +434,9 @@ impl Watermarks {
                 let number = self.number_of(port, origin, epoch, out);
                 if self.stage == 0 {
                     self.pass_writer(&key, after, number, out);
-                } else {
+                }
+                // A stage whose items keep their origins may still have keys that wait, for their expiry.
+                if self.stage != 0 || self.keys.get(&key).is_some() {
                     self.add_writer(&key, number, out);
                 }
             }

@@ -134,6 +134,17 @@ def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
                 yield Span(device, own.event_s, own.event_s)
 
 
+def follows_store(stages: Sequence[Stage]) -> bool:
+    """Return whether a replay takes the readings in the order of the store, like the first run.
+
+    Windows, joins and sorting stages wait for the writers that a replay has yet to read. A `process` that
+    does not sort cannot, because its results depend on when its timers fire between its values.
+    """
+    # After `key_by`, a key waits for all origins, and so for those writers.
+    first = next((stage for stage in stages if stage.kind not in ("map", "filter", "check")), None)
+    return first is not None and first.kind == "buckets" and not first.out_of_orderness_s
+
+
 def never_announced(plan: Plan) -> Iterator[Span]:
     """Yield the readings that were lost before their origin had stored anything, or anything of their key."""
     if plan.loss in ("retire", "replace", "restore"):

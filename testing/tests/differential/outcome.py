@@ -15,6 +15,7 @@ from testing.tests.differential.allowances import (
     Span,
     affected,
     due_s,
+    follows_store,
     may_be_early,
     may_be_too_early,
     never_announced,
@@ -165,11 +166,11 @@ class Outcome:
         events = self.stored[name]
         expected = self.expected(name)
         gaps = affected(plan, stages, allowances.gaps(plan))
-        # A replay knows all origins from its start.
         chain = [consumer_name(number) for number in range(len(plan.consumers))]
         reporters = {PROMPT: [PROMPT], REPLAY: [REPLAY], COPY: [*chain[:-1], COPY]}.get(name, chain)
         is_reported = not self.late.isdisjoint(reporters)
-        late = affected(plan, stages, unannounced(plan, stages)) if is_reported and name != REPLAY else []
+        may_be_late = is_reported and (name != REPLAY or follows_store(stages))
+        late = affected(plan, stages, unannounced(plan, stages)) if may_be_late else []
         late += gaps if is_reported and plan.loss == "step clock" else []
         # After its clock is set back, the other keys of a device are ahead, so `debounce` waits for nothing.
         has_debounce = any(stage.kind == "debounce" for stage in stages)

@@ -8,9 +8,9 @@ use super::writers::Writer;
 use super::{NOTHING, UNKNOWN, Watermarks};
 use crate::event::mix;
 use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope, TIMES};
-use crate::operator::Out;
 use crate::operator::gaps::Source;
 use crate::operator::keyed::Key;
+use crate::operator::{Item, Out};
 use crate::origin::{ANY_SOURCE, WriterId};
 use crate::progress::{News, SKEW_MAX};
 use crate::registry::STATE_PARTIAL;
@@ -49,6 +49,24 @@ impl Watermarks {
                 .keys
                 .get(key)
                 .is_some_and(|it| Some(time) <= it.state.given_up)
+    }
+
+    /// Record that the watermark of a key has fired its timers up to a time.
+    pub(in crate::operator) fn record_timer(&mut self, key: &Key, due: i64) {
+        if let Some(entry) = self.keys.get_mut(key) {
+            entry.state.given_up = entry.state.given_up.max(Some(due));
+        }
+    }
+
+    /// Taint and report an item if a timer has fired without it, because its origin was not known to write the key.
+    ///
+    /// The watermark of the key has then gone back, so the callback cannot see that the item is late.
+    pub(in crate::operator) fn check_timers(&self, item: &mut Item, time: i64, out: &mut Out) {
+        let fired = self.keys.get(&item.key).and_then(|it| it.state.given_up);
+        if let Some(fired) = fired.filter(|due| time <= *due && time > self.of_key(&item.key)) {
+            self.lose_result(Cause::Late, &item.key, (time, fired), out);
+            item.mark(STATE_PARTIAL);
+        }
     }
 
     fn has_gap(&self, key: &Key, which: impl Fn(&Gap) -> bool) -> bool {

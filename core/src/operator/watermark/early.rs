@@ -132,7 +132,9 @@ impl Watermarks {
         let mut origin = self.result_origin(key, NOTHING, out);
         if let Some(last) = (self.keys.get_mut(key)).and_then(|it| it.state.last.as_mut()) {
             last.fired = last.fired.max(due);
-            origin.published = due.saturating_add(last.age);
+            // The timers of later stages wait for `out_of_orderness`, too. They would overtake the items that this one holds.
+            let waited = last.age.saturating_add(self.clock.behind - 1);
+            origin.published = due.saturating_add(waited);
         }
         origin
     }

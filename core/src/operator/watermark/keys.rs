@@ -25,7 +25,7 @@ pub(super) struct KeyTime {
     pub(super) sources: Vec<WriterId>,
     /// Its last item, if its timers can fire early.
     pub(super) last: Option<Box<Publication>>,
-    /// The last watermark at which it was due although a writer had an open gap.
+    /// The last watermark at which it was due although a writer had an open gap, or that `record_timer` was given.
     pub(super) given_up: Option<i64>,
     /// See `Arrival::floor`. It is `UNKNOWN` only until the first result of any kind.
     pub(super) floor: i64,
