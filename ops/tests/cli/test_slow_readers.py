@@ -87,6 +87,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         await send(sender)
 
     monkeypatch.setattr(OutboxSender, "_send", send_later)
+    monkeypatch.setattr("meshfold_mesh.log.disk.outbox.BACKLOG_MS", 0)
     monkeypatch.setattr("meshfold_mesh.log.client.entry_reader.RECENT_MS", -1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS).ready(WAIT_S)
