@@ -19,6 +19,7 @@ from security.tests.leak_watch import pytest_runtest_makereport
 
 __all__ = (
     "pytest_collection",
+    "pytest_collection_modifyitems",
     "pytest_ignore_collect",
     "pytest_itemcollected",
     "pytest_runtest_makereport",
@@ -39,6 +40,8 @@ os.environ["MESHFOLD_TEST_ANY_BUILD"] = "1"
 # and with us every process that a test starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+# Simulations and syntax trees have millions of objects. By default, each 700 new ones start a collection.
+gc.set_threshold(10_000)
 # A busy machine must not fail a property test.
 # `.ci/run` selects the profile `ci`, which also fixes the examples.
 hypothesis.settings.register_profile(
@@ -97,6 +100,19 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         raise pytest.UsageError(f"{item.nodeid}: remove the marker quick, which only conftest.py sets")
     if markers.isdisjoint(_OTHER_COMMANDS) and _may_have_quick_tests(item.path, item.config.rootpath):
         item.add_marker("quick")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Spread the files of each top-level folder evenly over the run.
+
+    Real processes use CPU time for as long as their test runs, which is longer if several start at once.
+    """
+    files_by_folder: dict[str, dict[Path, int]] = {}
+    for item in items:
+        files = files_by_folder.setdefault(item.nodeid.partition("/")[0], {})
+        files.setdefault(item.path, len(files))
+    places = {path: index / len(files) for files in files_by_folder.values() for path, index in files.items()}
+    items.sort(key=lambda item: places[item.path])
 
 
 def _cpu_s() -> float:

@@ -75,7 +75,6 @@ def refused(answer: subprocess.CompletedProcess[str], code: int, *named: str) ->
     ],
     ids=lambda value: " ".join(value)[:60] if isinstance(value, tuple) else "",
 )
-@pytest.mark.soak_variants
 def test_what_cannot_be_used_is_one_line_and_exit_code_two(
     meshfold: Callable[..., Any], tmp_path: Path, arguments: tuple[str, ...], named: str
 ) -> None:
@@ -83,7 +82,6 @@ def test_what_cannot_be_used_is_one_line_and_exit_code_two(
     assert list(tmp_path.iterdir()) == [], "it left something behind"
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("path", ["~", "~/state", "$HOME/x", "a$b"])
 def test_a_path_that_the_shell_should_have_replaced_is_refused(
     meshfold: Callable[..., Any], tmp_path: Path, path: str

@@ -169,7 +169,6 @@ def _token(machine: Machine) -> str:
 
 @pytest.mark.parametrize("name", ASKED)
 @pytest.mark.slow
-@pytest.mark.soak_variants
 def test_json_of_a_command_is_one_document_with_its_fields(mesh: Machine, name: str) -> None:
     words, fields = ASKED[name]
     answer = mesh.meshfold(*name.split(), *words(mesh), "--json")
@@ -373,7 +372,7 @@ def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
 @pytest.mark.slow
 def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
-    program = f"{shlex.quote(sys.executable)} -m meshfold up --for 1s --dir"
+    program = f"{shlex.quote(sys.executable)} -m meshfold up --empty --for 1s --dir"
     for number, redirected in enumerate(("| true", ">&- 2>&- <&-")):
         answer = machine.run("bash", "-c", f"set -o pipefail; {program} state-{number} {redirected}")
         assert answer.returncode == 0, answer.stderr

@@ -1,17 +1,13 @@
-"""What a new user runs first: `meshfold new app`, the console, and the example notebook."""
+"""What a new user runs first: `meshfold new app`, and the example notebook."""
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
-import urllib.request
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -57,40 +53,6 @@ def test_a_new_app_runs_in_both_ways_and_stops_on_sigterm(
             sensor.terminate()
             monitor.terminate()
         assert (sensor.wait(), monitor.wait()) == (0, 0)
-
-
-def open_feed(link: str) -> Any:
-    """Log in with a link, and return the feed of the mesh after it has named the node `edge`."""
-    base, token = link.split("#/login/")
-    fetch = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
-    with fetch(
-        urllib.request.Request(f"{base}api/login", b"", {"authorization": f"Bearer {token}"})
-    ) as answer:
-        headers = {"authorization": f"Bearer {json.load(answer)['key']}"}
-    feed = fetch(urllib.request.Request(f"{base}api/feeds/mesh", headers=headers))
-    assert any(b"status/edge" in line for line in feed)
-    return feed
-
-
-@pytest.mark.slow
-def test_up_and_ui_serve_the_console_and_stop_with_a_page_open(
-    up: Callable[..., Any], until: Callable[..., Any]
-) -> None:
-    mesh = up("--ui")
-    link = until(lambda: re.search(r"console: (\S+)\n", mesh.errors()), "the link")[1]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(
-        [*MESHFOLD, "ui", "--json"], env=mesh.environment, stdout=pipe, stderr=pipe, text=True
-    ) as ui:
-        try:
-            feed = open_feed(json.loads(ui.stdout.readline())["url"])
-        finally:
-            ui.terminate()
-        with feed:
-            assert "Traceback" not in ui.communicate()[1] and ui.returncode == 0
-    with open_feed(link):
-        mesh.ctrl_c()
-        assert mesh.finish()[0] == 0 and "Traceback" not in mesh.errors()
 
 
 @pytest.mark.slow

@@ -1,13 +1,8 @@
-"""Health checks of real processes: of a node while its NATS server is killed and restarted,
-and of `meshfold up`.
-"""
+"""Health checks of a real process, while its NATS server is killed and restarted."""
 
 from __future__ import annotations
 
-import contextlib
-import http.client
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -17,27 +12,9 @@ from typing import Any
 
 import pytest
 
+from integration.health_pages import address_in, ask
+from integration.machines import RUN_S
 from meshfold_mesh.node.local_mesh import LocalMesh
-
-RUN_S = 100.0
-
-
-def ask(address: str, path: str) -> tuple[int, str]:
-    """Return status and text of a page, or status 0 if there is no answer."""
-    connection = http.client.HTTPConnection(address, timeout=RUN_S)
-    with contextlib.closing(connection):
-        try:
-            connection.request("GET", path)
-            answer = connection.getresponse()
-            return answer.status, answer.read().decode()
-        except OSError:
-            return 0, ""
-
-
-def address_in(errors: str) -> str:
-    """Return the address that a process has printed on stderr, or an empty text."""
-    found = re.search(r"health on http://(\S+)/readyz", errors)
-    return found[1] if found else ""
 
 
 @pytest.fixture
@@ -78,19 +55,3 @@ def test_a_node_is_ready_while_its_events_can_move(
     assert 'meshfold_route_messages_total{dir="out",node="hub",route="hub/host/cpu"}' in metrics
     process.send_signal(signal.SIGTERM)
     assert process.wait(RUN_S) == 0, errors.read_text()
-
-
-@pytest.mark.slow
-def test_up_as_a_whole_has_health_and_metrics_of_every_node(
-    up: Callable[..., Any], until: Callable[..., Any]
-) -> None:
-    process = up("--health-listen", "127.0.0.1:0")
-    address = until(lambda: address_in(process.errors()), "the address of health")
-    until(lambda: ask(address, "/readyz")[0] == 200, "readiness")
-    until(lambda: 'route="hub/host/pressure"' in ask(address, "/metrics")[1], "the derived route")
-    _, metrics = ask(address, "/metrics")
-    for node in ("edge", "hub"):
-        assert f'meshfold_broker_connected{{node="{node}"}} 1.0' in metrics
-    process.process.send_signal(signal.SIGINT)
-    code, _ = process.finish()
-    assert code == 0, process.errors()

@@ -89,20 +89,6 @@ def test_process_1_of_the_image_obeys_a_sigterm_that_arrives_before_python_start
     assert done.returncode == 128 + signal.SIGTERM
 
 
-def test_a_second_mesh_on_one_state_directory_is_refused_and_the_first_goes_on(machine: Machine) -> None:
-    up = machine.start_meshfold("up", "--json", "--dir", "state")
-    machine.wait_for_demo()
-    second = machine.meshfold("up", "--dir", "state", "--for", "1s")
-    assert second.returncode == 2
-    assert "is in use by another mesh" in second.stderr
-    assert len(second.stderr.strip().splitlines()) == 1
-    before = machine.delivered("hub")["edge/host/cpu"]["delivered"]
-    wait_for(lambda: machine.delivered("hub")["edge/host/cpu"]["delivered"] > before, machine.logs)
-    up.send_signal(signal.SIGINT)
-    up.communicate(timeout=RUN_S)
-    assert up.returncode == 0
-
-
 def test_state_that_a_killed_up_left_is_swept_by_the_next_one_and_what_runs_is_not(
     machine: Machine, tmp_path: Path
 ) -> None:

@@ -183,7 +183,7 @@ def test_waiting_events_follow_a_rename_and_are_reported_when_they_are_removed(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("times", "stored"), [(40, False), (10, True), pytest.param(1000, False, marks=pytest.mark.slow)]
+    ("times", "stored"), [(40, False), (10, True), pytest.param(1000, False, marks=pytest.mark.soak)]
 )
 @pytest.mark.covers("R30")
 def test_replacing_under_load_loses_and_repeats_nothing(

@@ -42,8 +42,8 @@ def share(begin: float, end: float) -> range:
     [
         pytest.param(["inline"], range(30), False, id="inline"),
         pytest.param(MIXED, range(15), False, id="mixed"),
-        pytest.param(["inline"], share(0, 0.6), False, id="many-inline", marks=pytest.mark.slow),
-        pytest.param(MIXED, share(0.6, 0.975), False, id="many-mixed", marks=pytest.mark.slow),
+        pytest.param(["inline"], share(0, 0.6), False, id="many-inline", marks=pytest.mark.soak),
+        pytest.param(MIXED, share(0.6, 0.975), False, id="many-mixed", marks=pytest.mark.soak),
         pytest.param(MIXED, share(0.975, 0.995), True, id="stored", marks=pytest.mark.slow),
         pytest.param([*MIXED, "process"], share(0.995, 1), False, id="processes", marks=pytest.mark.slow),
     ],

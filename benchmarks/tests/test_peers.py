@@ -57,7 +57,6 @@ def test_a_figure_says_what_it_should_not_exceed() -> None:
     assert result.document()["ratio"] == {}
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("measurement", GROWTH_MEASUREMENTS, ids=lambda measurement: measurement.name)
 def test_what_grows_can_be_measured(measurement: Measurement) -> None:
     assert math.isfinite(measurement.run(True))

@@ -178,7 +178,6 @@ COSTLY: dict[str, Callable[[], bytes]] = {
 }
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", COSTLY)
 def test_a_message_that_expands_is_refused_as_a_whole_with_little_memory(kind: str) -> None:

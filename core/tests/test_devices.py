@@ -42,7 +42,6 @@ TOTALS: dict[str, Callable[[Pipeline[float]], Pipeline[Any]]] = {
 }
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", TOTALS)
 @given(readings=READINGS)

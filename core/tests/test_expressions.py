@@ -10,6 +10,7 @@ import operator
 import statistics
 from collections import deque
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -210,28 +211,36 @@ def power(a: Any, b: Any) -> Any:
     return a**b
 
 
-def check(name: str, a: Any, b: Any) -> None:
+def check(name: str, values: list[Any], b: Any) -> None:
+    """Compare an operation of each value and `b`, in both orders. The values have the same type."""
     op = OPERATIONS[name]
-    source = ROUTES[type(a)]
-    for expr, wanted in ((op(value, b), lambda: op(a, b)), (op(b, value), lambda: op(b, a))):
-        if not isinstance(expr, Expr):
+    source = ROUTES[type(values[0])]
+    for compute in (lambda a: op(a, b), lambda a: op(b, a)):
+        if not isinstance(expr := compute(value), Expr):
             continue
-        seen, failed = run(source, [a], expr)
-        assert ([repr(one) for one in seen], failed) == as_python(wanted), (expr, a)
         graph = Graph()
-        many: list[Any] = []
-        graph.pipe(source).map(expr).observe(many.append)
-        graph.publish_many(source, [a, a])
-        assert [repr(one) for one in many] == 2 * as_python(wanted)[0], (expr, a, "as columns")
+        seen: list[Any] = []
+        installed = graph.pipe(source).map(expr).observe(seen.append)
+        failed = 0
+        for a in values:
+            wanted, fails = as_python(partial(compute, a))
+            graph.publish(source, a)
+            # Several events are computed as columns.
+            graph.publish_many(source, [a, a])
+            failed += 3 * fails
+            assert ([repr(one) for one in seen], installed.describe().failed) == (3 * wanted, failed), (
+                expr,
+                a,
+            )
+            seen.clear()
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(OPERATIONS))
 def test_arithmetic_is_that_of_python_at_the_edges(name: str) -> None:
-    for a in EDGES:
+    for kind in ROUTES:
         for b in EDGES:
-            check(name, a, b)
+            check(name, [a for a in EDGES if type(a) is kind], b)
 
 
 NUMBER = st.one_of(st.integers(-(2**63), 2**63 - 1), st.integers(-20, 20), st.floats(), st.floats(-10, 10))
@@ -241,7 +250,7 @@ NUMBER = st.one_of(st.integers(-(2**63), 2**63 - 1), st.integers(-20, 20), st.fl
 @settings(max_examples=500, deadline=None)
 @given(st.sampled_from(sorted(OPERATIONS)), NUMBER, NUMBER)
 def test_arithmetic_is_that_of_python(name: str, a: float, b: float) -> None:
-    check(name, a, b)
+    check(name, [a], b)
 
 
 def test_a_text_times_a_number_is_that_of_python() -> None:

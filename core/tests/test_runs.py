@@ -57,7 +57,6 @@ BATCHES = st.lists(
 )
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.__name__)
 @pytest.mark.parametrize("ordered", [True, False], ids=["ordered", "out_of_order"])
 @settings(max_examples=25, deadline=None)

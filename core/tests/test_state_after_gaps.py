@@ -39,7 +39,6 @@ def results(build: Build, seed: int, lost_at: int | None) -> set[tuple[object, .
     return set(consumer.results)
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("rolls_up", [False, True], ids=["results", "roll-up"])
 @pytest.mark.parametrize("stage", STAGES)

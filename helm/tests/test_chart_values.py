@@ -304,7 +304,6 @@ def nested(path: str, value: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("path", described())
 @pytest.mark.slow
-@pytest.mark.soak_variants
 def test_every_value_that_is_described_changes_what_is_rendered(chart: Chart, path: str) -> None:
     stage = BUNDLED if path.startswith("nats.") else merged(merged(BASE, STAGE), STAGES.get(path, {}))
     changed = merged(stage, nested(path, other(path, described()[path])))

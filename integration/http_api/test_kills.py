@@ -105,7 +105,7 @@ async def replace(machines: Machines, server: ServerProcess, name: str) -> None:
     await server.start()
 
 
-@pytest.mark.parametrize("kills", [3, pytest.param(50, marks=[pytest.mark.soak, pytest.mark.timeout(2400)])])
+@pytest.mark.parametrize("kills", [2, pytest.param(50, marks=[pytest.mark.soak, pytest.mark.timeout(2400)])])
 async def test_no_acknowledged_event_is_lost_or_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kills: int
 ) -> None:

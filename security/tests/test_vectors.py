@@ -274,7 +274,6 @@ def test_the_second_decoder_says_what_the_vector_expects(form: str, case: dict[s
     assert json.loads(json.dumps(found)) == case["expect"]
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("form", sorted(DECODERS.keys() - {"derived-keys"}))
 def test_both_decoders_refuse_the_same_changes(form: str) -> None:

@@ -46,7 +46,6 @@ BREAKS: dict[str, Callable[[mf.Node], object]] = {
 }
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("what", BREAKS)
 def test_an_error_that_nobody_handles_fails_the_test(what: str) -> None:
     async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:

@@ -9,7 +9,6 @@ import pytest
 from tools import tidy
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("check", tidy.CHECKS, ids=lambda check: check.__name__)
 def test_repository_holds(check: tidy.Check) -> None:

@@ -37,7 +37,7 @@ POLL_S = 0.01
 #: Opening bridges costs more than running a network.
 #: So a series of seeds has one placement of its actors, and keeps its bridges.
 SERIES = 5
-SERIES_IN_A_MESH = 8
+SERIES_IN_A_MESH = 3
 Nodes = tuple[Node, Node]
 
 

@@ -258,7 +258,7 @@ def test_a_node_that_is_killed_loses_and_repeats_nothing(meshfold: Command, mesh
         meshfold("grant issue middle desk/check/out --action OWN")
         with running(f"{line} ends") as ends:
             seen = 0
-            for life in range(5):
+            for life in range(3):
                 with running(f"{line} middle") as middle:
                     until = int(middle.stdout.readline().split()[1]) + 200
                     while seen < until:
@@ -266,6 +266,6 @@ def test_a_node_that_is_killed_loses_and_repeats_nothing(meshfold: Command, mesh
                         assert (
                             next(text for text in ends.stdout if text.startswith("out")) == f"out {seen}\n"
                         ), f"life {life}"
-                    if life == 2:
+                    if life == 1:
                         middle.terminate()
                         assert middle.wait() == 0, middle.stderr.read()

@@ -17,13 +17,10 @@ from tools.formats import codecs
 SITE_SEEDS = (4,)
 
 
-@pytest.mark.slow
-@pytest.mark.seeds([1, 2, 3], new=100)
-def test_the_others_work_again_once_the_attacker_is_retired(seed: int) -> None:
-    sender = SENDERS[seed % len(SENDERS)]
+def check(sender: str, seed: int) -> None:
     results, sent = run(sender, seed)
     if found := differences(sender, results):
-        pytest.fail("\n".join([f"{COMMAND} --seeds {seed}", *found]), pytrace=False)
+        pytest.fail("\n".join([f"{COMMAND} --seeds {seed} --sender {sender}", *found]), pytrace=False)
     if sender == "site":
         names = [name for name in codecs() if name.startswith("site_call.") and name.endswith(".request")]
         kinds = [f"site {name.split('.')[1]}" for name in names]
@@ -32,10 +29,17 @@ def test_the_others_work_again_once_the_attacker_is_retired(seed: int) -> None:
     assert not {*kinds, *kinds_of_news()} - set(sent)
 
 
+# The seed 3 has a device as the attacker, and a seed that has failed before has a runner.
+@pytest.mark.slow
+@pytest.mark.seeds([3], new=100)
+def test_the_others_work_again_once_the_attacker_is_retired(seed: int) -> None:
+    check(SENDERS[seed % len(SENDERS)], seed)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SITE_SEEDS)
 def test_no_result_waits_for_a_removed_site(seed: int) -> None:
-    assert not differences("site", run("site", seed).results)
+    check("site", seed)
 
 
 def test_each_kind_of_entry_that_a_producer_may_state_is_drawn() -> None:

@@ -16,7 +16,8 @@ from testing.tests.differential.plan import DAY_S, LOSSES, Fault, draw_plan
 
 pytestmark = pytest.mark.slow
 
-ENGINE_SEEDS = range(1, 101)
+#: Together they draw every stage and every loss.
+ENGINE_SEEDS = (*range(1, 41), 48, 51, 82)
 MESH_SEEDS = range(1, 31)
 #: With rewinds, its copy is behind two links, and has read results that are superseded later.
 LINK_SEED = 12

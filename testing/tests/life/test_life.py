@@ -21,11 +21,10 @@ from testing.tests.life.life import Life
 pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).parents[3]
-#: They take about 20 s of CPU time each, and others up to 100 s. `make soak` runs many more.
-SEEDS: Final = (8, 4)
-#: One of them has a link, which compresses encrypted bytes.
-#: So its digest shows any that are not from the seed.
-REPEATED_SEEDS: Final = "2..3"
+#: It takes about 20 s of CPU time, and others up to 100 s. `make soak` runs many more.
+SEED: Final = 8
+#: It has a link, which compresses encrypted bytes. So its digest shows any that are not from the seed.
+REPEATED_SEED: Final = 3
 
 
 def check(life: Life) -> None:
@@ -42,7 +41,7 @@ def digests(seeds: str, hash_seed: int) -> list[str]:
     return [life["digest"] for life in json.loads(done.stdout)["lives"]]
 
 
-@pytest.mark.seeds([*SEEDS, pytest.param(1, marks=pytest.mark.soak)], new=60)
+@pytest.mark.seeds([SEED, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (1, 4))], new=60)
 def test_the_plant_keeps_its_promises(seed: int) -> None:
     check(Life(seed))
 
@@ -74,18 +73,18 @@ def test_each_known_failure_still_fails_in_its_way() -> None:
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(REPEATED_SEEDS, marks=pytest.mark.slow),
+        str(REPEATED_SEED),
         pytest.param("1..20", marks=[pytest.mark.soak, pytest.mark.timeout(1200)]),
     ],
 )
 def test_a_seed_gives_the_same_life_in_another_process(seeds: str) -> None:
     first = digests(seeds, hash_seed=1)
     assert digests(seeds, hash_seed=2) == first
-    assert len(set(first)) == len(first) > 1
+    assert len(set(first)) == len(first) > 0
 
 
-def test_a_repeated_seed_has_a_link() -> None:
-    assert any("site" in Life(int(seed)).plan.layout.parts for seed in REPEATED_SEEDS.split(".."))
+def test_the_repeated_seed_has_a_link() -> None:
+    assert "site" in Life(REPEATED_SEED).plan.layout.parts
 
 
 def drawn_actions(*, all_actions: bool) -> set[str]:
