@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Any, Final
 
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.node_parts import control_of, parts_of
-from meshfold.core.errors import KeyMissing
+from mesh.tests.support.node_parts import control_of, parts_of, services_of
+from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member import grace
 from meshfold_mesh.protocol.credentials import GRANTED
 from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.voter.grants import grant_cleanup, grant_expiry
+from meshfold_mesh.voter.grants.expiring_permissions import expiring_permissions
 from meshfold_mesh.voter.policy import policy_store
 from meshfold_mesh.voter.policy.key_rotation import RotationPlan
-from meshfold_security import Keyring, KeyTree
+from meshfold_mesh.voter.state import held_permissions, parsing
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
+from meshfold_security import Grant, Keyring, KeyTree
 
 pytestmark = pytest.mark.slow_variants
 
@@ -30,7 +35,7 @@ nodes.device = ["device-*"]
 
 
 def count_in_turns(
-    monkeypatch: pytest.MonkeyPatch, owner: type, name: str, counts: Callable[..., bool] = lambda *_: True
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str, counts: Callable[..., bool] = lambda *_: True
 ) -> list[int]:
     """Return a growing list with the calls of a method in each turn of an event loop that has any."""
     turns: list[int] = []
@@ -76,6 +81,61 @@ async def test_the_leader_never_serves_all_members_in_one_turn(
         assert sum(notices) >= len(DEVICES)
     await mesh.until(lambda: sum(packets) >= len(DEVICES) - 1)
     assert max(packets + notices) == 1
+
+
+@pytest.mark.slow
+async def test_a_voter_never_scans_the_grants_of_all_members_in_one_turn(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    await mesh.start(*DEVICES[:2])
+    hub = hub_of(mesh)
+    session = parts_of(hub)
+    control = control_of(hub)
+    record = control.policy_store.record
+    expiry = services_of(hub).grant_expiry
+
+    async def delete_ended() -> None:
+        await control.log.put(f"{grant_expiry.ENDED}00", b"0")
+        await grant_cleanup.delete_ended_grants(session.me.clock, control, expiry._clock_check)
+
+    async def end_expired() -> None:
+        expiry._expires_ms.clear()
+        await expiry.end_expired()
+
+    async def find_losses() -> None:
+        await expiry._losses(grants, session.me.clock.now_ms())
+
+    async def check_pruned_record() -> None:
+        with pytest.raises(FrameRejected, match="undoes"):
+            await control.signing._check_follows(replace(record, revoked=frozenset([bytes(32)])), record)
+
+    grants = [Grant.parse(saved.value) for saved in control.log.state.snapshot(GRANTS).values()]
+    scans: list[tuple[Callable[[], Awaitable[object]], object, str]] = [
+        (control.held_permissions.forget_ended, held_permissions, "held_permissions"),
+        (control.held_permissions.forget_ended, Grant, "parse"),
+        (delete_ended, Grant, "parse"),
+        (end_expired, Grant, "parse"),
+        (find_losses, grant_expiry, "loses_permissions"),
+        (lambda: expiring_permissions(control, 0), Grant, "parse"),
+        (lambda: control.policy_store.prune(0), Grant, "parse"),
+        (check_pruned_record, Grant, "parse"),
+    ]
+
+    async def most_in_one_turn(scan: Callable[[], Awaitable[object]], owner: object, name: str) -> int:
+        logged_grant.cache_clear()
+        with monkeypatch.context() as patched:
+            patched.setattr(parsing, "RECORDS_PER_TURN", 1)
+            turns = count_in_turns(patched, owner, name)
+            await scan()
+        return max(turns, default=0)
+
+    most: list[int] = []
+    for scan in scans:
+        call = asyncio.run_coroutine_threadsafe(most_in_one_turn(*scan), session.scope.loop)
+        await mesh.until(call.done)
+        most.append(call.result())
+    assert most == [1] * len(scans)
 
 
 @pytest.mark.slow

@@ -39,12 +39,10 @@ async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: L
         assert not await store.prune(now_ms)
         epoch = store.record.policy_epoch
         revoked = store.record.revoked
-        state = control_of(hub).log.state
-        noted = state.snapshot("grant/"), state.snapshot("member/")
         # An hour after they ended nobody takes them for valid, whatever its clock says.
         first_ms = min(one.not_after_ms for one in grants)
-        assert ended_revocations(store.record, first_ms + ENDED_MS, *noted) == frozenset()
-        assert ended_revocations(store.record, ends_ms + ENDED_MS + 1, *noted) == revoked
+        assert ended_revocations(store.record, first_ms + ENDED_MS, grants, ()) == frozenset()
+        assert ended_revocations(store.record, ends_ms + ENDED_MS + 1, grants, ()) == revoked
         assert await store.prune(ends_ms + ENDED_MS + 1)
         assert store.record.revoked == frozenset()
         assert store.record.policy_epoch == epoch + 1

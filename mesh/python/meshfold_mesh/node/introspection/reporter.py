@@ -157,6 +157,7 @@ class Reporter:
         members = await self._member_rows() if asked.members else []
         sees_grants = is_unfiltered or administers(self._trust.book, sender)
         files = list(own_files(me.context))
+        endings = await self._endings(files, of_others=sees_grants)
         echo_age_s = self._receiver.echo_age_s()
         grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
         connectors = [] if self.connectors is None else self.connectors.rows()
@@ -187,10 +188,7 @@ class Reporter:
             grants_expire_ms=min(grant_ends, default=None),
             expires_ms={"identity": me.identity.not_after_ms, **self._voter.expires_ms},
             connection_ends_ms=self._connection_ends_ms(files),
-            problems=self._problems(
-                authorizer,
-                [*sums.backlogs, *self._endings(files, of_others=sees_grants), *_late_events(me), *waiting],
-            ),
+            problems=self._problems(authorizer, [*sums.backlogs, *endings, *_late_events(me), *waiting]),
             # Failures of consumers are reported as problems while they are retried, and then as dead letters.
             failures=me.graph.failures()[0],
             exceptions=diagnostics.exceptions.count,
@@ -234,19 +232,19 @@ class Reporter:
             ends_ms["login"] = expires_s * 1000
         return ends_ms
 
-    def _endings(self, files: list[OwnFile], *, of_others: bool) -> Iterator[Problem]:
-        """Yield the problems about upcoming expiries.
+    async def _endings(self, files: list[OwnFile], *, of_others: bool) -> list[Problem]:
+        """Return the problems about upcoming expiries.
 
         :param of_others: whether to include those of other members' grants
         """
         now_ms = self._me.clock.now_ms()
-        for file in files:
-            yield from file.problems(self._me.name, now_ms)
+        problems = [problem for file in files for problem in file.problems(self._me.name, now_ms)]
         control = self._voter.control
         if control is not None and control.leads and of_others:
             from meshfold_mesh.voter.grants.expiring_permissions import expiring_permissions
 
-            yield from expiring_permissions(control, now_ms)
+            problems += await expiring_permissions(control, now_ms)
+        return problems
 
     def _disk(self) -> DiskSpace | None:
         try:

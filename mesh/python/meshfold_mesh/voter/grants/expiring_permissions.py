@@ -9,6 +9,7 @@ from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.policy.policy_rules import loses_permissions
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
+from meshfold_mesh.voter.state.parsing import in_turns, parse_all
 from meshfold_security import Grant, Identity
 from meshfold_security.grant import NO_END
 from meshfold_security.identity import utc
@@ -19,21 +20,22 @@ __all__ = ("expiring_permissions",)
 WARN_MS: Final = 14 * 86_400_000
 
 
-def expiring_permissions(control: Control, now_ms: int) -> Iterator[Problem]:
-    """Yield a warning for each permission that a member will lose soon, based on this voter's log.
+async def expiring_permissions(control: Control, now_ms: int) -> list[Problem]:
+    """Return a warning for each permission that a member will lose soon, based on this voter's log.
 
     A grant is ignored if other grants of its holder allow the same for longer.
     """
     revoked = control.policy_store.record.revoked
     held: dict[bytes, list[Grant]] = {}
-    for saved in control.log.state.snapshot(GRANTS).values():
-        grant = logged_grant(saved.value)
+    for grant in await parse_all(logged_grant, control.log.state.snapshot(GRANTS)):
         if now_ms < grant.not_after_ms and not is_revoked(grant, revoked):
             held.setdefault(grant.tag, []).append(grant)
-    for tag, grants in held.items():
-        holder = control.members.by_tag(tag)
-        if holder is not None:
-            yield from _of_member(control, holder, grants, now_ms)
+    return [
+        problem
+        async for tag, grants in in_turns(held.items())
+        if (holder := control.members.by_tag(tag)) is not None
+        for problem in _of_member(control, holder, grants, now_ms)
+    ]
 
 
 def _of_member(control: Control, holder: Identity, grants: list[Grant], now_ms: int) -> Iterator[Problem]:

@@ -18,6 +18,7 @@ from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
+from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE
 from meshfold_security import Grant, IssuerCertificate
 
@@ -67,7 +68,7 @@ class FormerIssuers:
         """Sign the grants of an issuer again, except for that of the operator at its voter. Idempotent."""
         control = self._control
         operator = control.members.by_name(operator_of(issuer.identity_pub))
-        for saved in (await control.log.snapshot(GRANTS)).values():
+        async for saved in in_turns((await control.log.snapshot(GRANTS)).values()):
             if issuer.grant_pub in saved.value:
                 grant = logged_grant(saved.value)
                 if grant.links[-1].issuer_pub == issuer.grant_pub and (

@@ -15,6 +15,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.former_issuers import COPIES
 from meshfold_mesh.voter.grants.grant_expiry import ENDED
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
+from meshfold_mesh.voter.state.parsing import in_turns, parse_all
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE
 from meshfold_security import Grant
 
@@ -43,7 +44,7 @@ async def delete_ended_grants(clock: HybridClock, control: Control, clock_check:
     await control.policy_store.lead()
     # If a wrong clock deleted a valid grant, its holder would present it again, but its renewal policy would
     # be lost.
-    needed = _needed(control, now_ms if clock_check.confirmed else 0)
+    needed = await _needed(control, now_ms if clock_check.confirmed else 0)
     for name in sorted(names - needed)[:ROUND_MAX]:
         # Delete the marker last, so that the next leader can finish the deletion.
         for key in (RENEWABLE + name, COPIES + name, GRANTS + name, ENDED + name):
@@ -51,13 +52,13 @@ async def delete_ended_grants(clock: HybridClock, control: Control, clock_check:
                 await log.delete(key)
 
 
-def _needed(control: Control, now_ms: int) -> set[str]:
+async def _needed(control: Control, now_ms: int) -> set[str]:
     """Return the hashes, in hex, of the grants that must be retained after they expire."""
+    grants = await parse_all(logged_grant, control.log.state.snapshot(GRANTS))
     revoked = control.policy_store.record.revoked
-    grants = [logged_grant(saved.value) for saved in control.log.state.snapshot(GRANTS).values()]
     needed: list[Grant] = []
     newest: dict[object, Grant] = {}
-    for grant in sorted(grants, key=lambda grant: grant.not_after_ms):
+    async for grant in in_turns(sorted(grants, key=lambda grant: grant.not_after_ms)):
         if any(link.hash in revoked for link in grant.links):
             needed.append(grant)
         holder = control.members.by_tag(grant.tag)

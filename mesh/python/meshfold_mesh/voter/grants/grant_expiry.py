@@ -32,6 +32,7 @@ from meshfold_mesh.voter.state.credential_renewal import (
     logged_grant,
     logged_grants,
 )
+from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_security import Grant, Identity
 from meshfold_security.epochs import ANNOUNCED_MS_MAX, DEPTH
 from meshfold_security.identity import SKEW_MS
@@ -102,19 +103,19 @@ class GrantExpiry:
         async with self._ending:
             if not self._control.leads:
                 return
-            self._read_ends()
+            await self._read_ends()
             now_ms = self._clock.now_ms()
             if not self._expired(now_ms) and not self._ended_early(now_ms):
                 return
             now_ms = await self._agreed_now_ms()
             await self._store.lead()
-            self._read_ends()
+            await self._read_ends()
             for name in self._ended_early(now_ms):
                 await self._log.delete(ENDED + name)
-            logged = self._log.state.values
+            logged = self._log.state.snapshot(GRANTS)
             names = [name for name in self._expired(now_ms)[:ROUND_MAX] if GRANTS + name in logged]
-            grants = [logged_grant(logged[GRANTS + name].value) for name in names]
-            losses = self._losses(grants, now_ms)
+            grants = [logged_grant(logged[GRANTS + name].value) async for name in in_turns(names)]
+            losses = await self._losses(grants, now_ms)
             await self._end_keys([loss for loss in losses if loss.grant.hash.hex() not in self._keyless])
             due = [loss for loss in losses if loss.grant.not_after_ms + LOGIN_DELAY_MS <= now_ms]
             await self._end_logins(due)
@@ -134,13 +135,12 @@ class GrantExpiry:
             self._check_consumers()
             await all_of(map(self._notify, sorted({loss.grant.tag for loss in losses})))
 
-    def _read_ends(self) -> None:
+    async def _read_ends(self) -> None:
         known = self._expires_ms
         self._expires_ms = {}
-        for key, saved in self._log.state.values.items():
-            if key.startswith(GRANTS):
-                name = key.removeprefix(GRANTS)
-                self._expires_ms[name] = known.get(name) or logged_grant(saved.value).not_after_ms
+        async for key, saved in in_turns(self._log.state.snapshot(GRANTS).items()):
+            name = key.removeprefix(GRANTS)
+            self._expires_ms[name] = known.get(name) or logged_grant(saved.value).not_after_ms
         # Another leader has finished these, or the clock was set back.
         now_ms = self._clock.now_ms()
         self._keyless = {
@@ -182,10 +182,11 @@ class GrantExpiry:
             ahead_ms = max(0, self._clock_check.offset_ms or 0)
         return self._clock.now_ms() - ahead_ms
 
-    def _losses(self, expired: Sequence[Grant], now_ms: int) -> list[_Loss]:
-        revoked = self._store.record.revoked
+    async def _losses(self, expired: Sequence[Grant], now_ms: int) -> list[_Loss]:
         losses: list[_Loss] = []
         for grant in expired:
+            await asyncio.sleep(0)
+            revoked = self._store.record.revoked
             if is_revoked(grant, revoked):
                 continue
             # A grant that is about to expire still counts, because it will be ended in its own turn.
@@ -204,7 +205,7 @@ class GrantExpiry:
         members_since_ms = self._store.tree.store.members()[-1][1]
         known: set[Path] = set()
         members = False
-        for loss in losses:
+        async for loss in in_turns(losses):
             lapsed = self._has_lapsed(loss)
             end_ms = loss.grant.not_after_ms
             last_keys_ms = end_ms - RENEW_BEFORE_MS if lapsed else end_ms + DELAY_MS

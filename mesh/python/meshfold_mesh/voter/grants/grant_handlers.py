@@ -71,6 +71,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.former_issuers import copies_of
 from meshfold_mesh.voter.grants.replica_grants import ReplicaGrants
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grants
+from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, RenewalPolicy, logged_renewal_policy
 from meshfold_security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
 from meshfold_security.grant import newest_generations
@@ -429,7 +430,7 @@ class GrantHandlers:
         is_admin = holds_action(self._book, sender, Action.KEY_ADMIN)
         return {
             key.removeprefix(GRANTS): grant
-            for key, saved in (await self._log.snapshot(f"{GRANTS}{prefix}")).items()
+            async for key, saved in in_turns((await self._log.snapshot(f"{GRANTS}{prefix}")).items())
             if (is_admin or sender.node_pub in saved.value)
             and self._may_see(sender, grant := Grant.parse(saved.value))
         }
@@ -437,7 +438,7 @@ class GrantHandlers:
     async def listing(self, sender: Identity, request: Empty) -> GrantList:
         """Handle `grants`: the grants that the sender may see."""
         visible = await self._visible(sender, "")
-        return GrantList([self._row(grant_id, grant) for grant_id, grant in visible.items()])
+        return GrantList([self._row(grant_id, grant) async for grant_id, grant in in_turns(visible.items())])
 
     def _row(self, grant_id: str, grant: Grant) -> GrantRow:
         holder = self._members.by_tag(grant.tag)

@@ -5,11 +5,10 @@ All functions in this module are pure.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from meshfold_core.model.registry import Action
-from meshfold_core.ports.control_log import Versioned
 from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.member.enrolment.link_grants import carried, carries
 from meshfold_mesh.rules import GrantedPermissions
@@ -53,7 +52,7 @@ def follows(old: PolicyRecord, new: PolicyRecord, ended: frozenset[bytes] = froz
 
 
 def ended_revocations(
-    record: PolicyRecord, now_ms: int, grants: Mapping[str, Versioned], members: Mapping[str, Versioned]
+    record: PolicyRecord, now_ms: int, grants: Iterable[Grant], members: Iterable[Identity]
 ) -> frozenset[bytes]:
     """The revocations of links and keys that have expired by now.
 
@@ -64,14 +63,12 @@ def ended_revocations(
     before_ms = now_ms - ENDED_MS
     last: dict[bytes, int] = {}
     issuers: set[bytes] = set()
-    for saved in grants.values():
-        links = Grant.parse(saved.value).links
-        issuers.update(link.issuer_pub for link in links[1:2])
-        for link in links:
+    for grant in grants:
+        issuers.update(link.issuer_pub for link in grant.links[1:2])
+        for link in grant.links:
             for item in {link.hash, link.subject_pub, link.issuer_pub} & revoked:
                 last[item] = max(last.get(item, 0), link.not_after_ms)
-    for saved in members.values():
-        identity = Identity.parse(saved.value)
+    for identity in members:
         if identity.node_pub in revoked:
             issuers.discard(identity.node_pub)
             last[identity.node_pub] = max(last.get(identity.node_pub, 0), identity.not_after_ms)

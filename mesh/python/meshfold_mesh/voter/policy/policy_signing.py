@@ -39,7 +39,8 @@ from meshfold_mesh.voter.policy.last_signed import LastSigned, Rank
 from meshfold_mesh.voter.policy.policy_rules import ended_revocations, follows
 from meshfold_mesh.voter.policy.shared_keys import SharedKeys
 from meshfold_mesh.voter.raft.transport import raft_id
-from meshfold_security import Identity, KeyTree, PolicyRecord, voters_hash
+from meshfold_mesh.voter.state.parsing import parse_all
+from meshfold_security import Grant, Identity, KeyTree, PolicyRecord, voters_hash
 
 __all__ = ("PolicySigning",)
 
@@ -210,7 +211,7 @@ class PolicySigning:
             raise NotLeader(f"{sender.name} does not lead {GROUP}", group=GROUP, leader=None)
         record = PolicyRecord.parse(request.record)
         known = self._applied()
-        self._check_follows(known, record)
+        await self._check_follows(known, record)
         await self._fetch_new(sender, known, request.keys)
         self._check_commitments(known, record)
         signed = await self._sign(record)
@@ -225,7 +226,7 @@ class PolicySigning:
             return PolicyRecord.parse(saved.value)
         return PolicyRecord(self._me.context.cluster, voters_hash(self._trust.voters), 0, 0)
 
-    def _check_follows(self, known: PolicyRecord, proposed: PolicyRecord) -> None:
+    async def _check_follows(self, known: PolicyRecord, proposed: PolicyRecord) -> None:
         """Check that a proposed record may replace the one that this voter knows.
 
         :raises FrameRejected: with reason `member` or `policy` if it may not
@@ -234,10 +235,10 @@ class PolicySigning:
         if (proposed.cluster, proposed.voters) != (self._me.context.cluster, voters_hash(self._trust.voters)):
             raise FrameRejected("member", "a record of another set of voters")
         ended = frozenset[bytes]()
-        # This parses the records of all members, so it is done only for a record that drops revocations.
         if not known.revoked <= proposed.revoked:
-            now_ms = self._me.clock.now_ms()
-            ended = ended_revocations(known, now_ms, state.snapshot("grant/"), state.snapshot("member/"))
+            grants = await parse_all(Grant.parse, state.snapshot("grant/"))
+            members = await parse_all(Identity.parse, state.snapshot("member/"))
+            ended = ended_revocations(known, self._me.clock.now_ms(), grants, members)
         if known.log_index and not follows(known, proposed, ended):
             raise FrameRejected("policy", "a record that undoes an earlier change")
 

@@ -447,7 +447,7 @@ class PolicyStore:
 
     @contextlib.asynccontextmanager
     async def _replacing_members_key(self, is_due: bool) -> AsyncGenerator[None]:
-        """If it is due, generate the next members' key, and let no node have keys until the block ends.
+        """If it is due, generate the next members' key, and give no node any keys until the block ends.
 
         The voters that sign the next record fetch it.
         """
@@ -522,16 +522,14 @@ class PolicyStore:
     async def prune(self, now_ms: int) -> bool:
         """Drop revocations of what has expired. Return whether there were any."""
         await self.lead()
-        grants = await self._log.snapshot("grant/")
-        members = await self._log.snapshot("member/")
-        ended = await asyncio.to_thread(ended_revocations, self.record, now_ms, grants, members)
+        grants = await parse_all(Grant.parse, await self._log.snapshot(GRANTS))
+        members = await parse_all(Identity.parse, await self._log.snapshot("member/"))
+        ended = ended_revocations(self.record, now_ms, grants, members)
         if not ended:
             return False
         # Otherwise a retired node could come back by proving its key.
-        keys = {member.node_pub for member in await parse_all(Identity.parse, members)}
-        keys.update(
-            link.subject_pub for grant in await parse_all(Grant.parse, grants) for link in grant.links
-        )
+        keys = {member.node_pub for member in members}
+        keys.update(link.subject_pub for grant in grants for link in grant.links)
         for node_pub in sorted(ended & keys):
             await self._log.put(RETIRED + node_pub.hex(), b"")
         await self.change(

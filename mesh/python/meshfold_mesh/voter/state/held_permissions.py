@@ -14,6 +14,7 @@ from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant, logged_grants
+from meshfold_mesh.voter.state.parsing import parse_all
 from meshfold_security import Capability, Grant
 from meshfold_security.earlier_keys import HeldPermission, held_permissions
 from meshfold_security.identity import SKEW_MS
@@ -78,21 +79,21 @@ class HeldPermissions:
 
         Call it periodically. Raises the control log's errors.
         """
-        for node_pub in self._outdated():
+        for node_pub in await self._outdated():
             async with self._changing:
                 coming = [grant for grant in self._still_coming() if grant.subject_pub == node_pub]
                 await self._write(node_pub, [*logged_grants(self._log, node_pub), *coming], ())
 
-    def _outdated(self) -> list[bytes]:
+    async def _outdated(self) -> list[bytes]:
         grants: dict[bytes, list[Grant]] = {}
-        for saved in self._log.state.snapshot(GRANTS).values():
-            grant = logged_grant(saved.value)
+        for grant in await parse_all(logged_grant, self._log.state.snapshot(GRANTS)):
             grants.setdefault(grant.subject_pub, []).append(grant)
         revoked = self._revoked()
         settled = self._settled
         self._settled = {}
         outdated: list[bytes] = []
         for key, saved in self._log.state.snapshot(HELD_SINCE).items():
+            await asyncio.sleep(0)
             node = bytes.fromhex(key.removeprefix(HELD_SINCE))
             standing = [grant for grant in grants.get(node, ()) if not is_revoked(grant, revoked)]
             inputs = (saved.version, frozenset(grant.capabilities for grant in standing))

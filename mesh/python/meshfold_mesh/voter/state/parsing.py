@@ -1,26 +1,29 @@
-"""Parses the records of all members without blocking the event loop, which Raft and all leases share."""
+"""Reads the records of all members without blocking the event loop, which Raft and all leases share."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Final, TypeVar
 
 from meshfold_core.ports.control_log import Versioned
 
-__all__ = ("parse_all",)
+__all__ = ("in_turns", "parse_all")
 
 T = TypeVar("T")
 
-#: The records that are parsed in one turn of the event loop.
+#: The records that are handled in one turn of the event loop.
 RECORDS_PER_TURN: Final = 64
+
+
+async def in_turns(records: Iterable[T]) -> AsyncIterator[T]:
+    """Yield records, and let other tasks run after every few."""
+    for count, record in enumerate(records):
+        if count and not count % RECORDS_PER_TURN:
+            await asyncio.sleep(0)
+        yield record
 
 
 async def parse_all(parse: Callable[[bytes], T], snapshot: Mapping[str, Versioned]) -> list[T]:
     """Parse the values of a snapshot of the control log. The log can change meanwhile."""
-    parsed: list[T] = []
-    for saved in snapshot.values():
-        if parsed and not len(parsed) % RECORDS_PER_TURN:
-            await asyncio.sleep(0)
-        parsed.append(parse(saved.value))
-    return parsed
+    return [parse(saved.value) async for saved in in_turns(snapshot.values())]
