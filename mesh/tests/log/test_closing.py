@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
 
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.log.writing.writer import RouteWriter
 
 pytestmark = pytest.mark.slow_variants
 
@@ -62,8 +64,12 @@ async def test_a_short_run_sends_what_an_offline_run_has_recorded(
 
 
 @pytest.mark.parametrize("writer", ["bridge", "closed bridge", "pipeline"])
-async def test_a_node_sends_the_backlog_of_this_run(simulated_mesh: SimulatedMesh, writer: str) -> None:
+async def test_a_node_sends_the_backlog_of_this_run_without_polling(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, writer: str
+) -> None:
     mesh = simulated_mesh
+    checks = Mock(wraps=vars(RouteWriter)["is_worth_waiting_for"].fget)
+    monkeypatch.setattr(RouteWriter, "is_worth_waiting_for", property(checks))
     depot = await mesh.start("depot")
     bridge = depot.share(FARES)
     await bridge.ready()
@@ -81,6 +87,7 @@ async def test_a_node_sends_the_backlog_of_this_run(simulated_mesh: SimulatedMes
             await bridge.close()
         await stop(mesh)
     assert await stored(mesh, RECEIPTS if writer == "pipeline" else FARES) == COUNT
+    assert checks.call_count < 4 * COUNT
 
 
 @pytest.mark.parametrize("limit", ["the timeout", "an outage"])

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 
+from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.logs import get_logger
 from meshfold_mesh.base.polling import poll_until
 
@@ -50,6 +51,7 @@ class Shutdown:
         self.owner: Caller | None = None
         self._deadline_s = math.inf
         self._begun = asyncio.Event()
+        self._deadline_changed = asyncio.Event()
         self._tracked: dict[Running, None] = {}
         self._included: Shutdown | None = None
 
@@ -81,6 +83,8 @@ class Shutdown:
         self._deadline_s = min(self._deadline_s, now_s + min(timeout_s, self.timeout_s))
         self.has_begun = True
         self._begun.set()
+        self._deadline_changed.set()
+        self._deadline_changed.clear()
         if self._included is not None:
             self._included.begin(self._deadline_s - now_s)
 
@@ -92,6 +96,13 @@ class Shutdown:
     def is_overdue(self) -> bool:
         """Whether the deadline has passed."""
         return asyncio.get_running_loop().time() >= self._deadline_s
+
+    async def wait_until_overdue(self) -> None:
+        """Wait for `begin`, and then until the deadline."""
+        await self._begun.wait()
+        now = asyncio.get_running_loop().time
+        while not self.is_overdue and await wait_for_event(self._deadline_changed, self._deadline_s - now()):
+            pass
 
     async def wait_until_idle(self) -> None:
         """After `begin`, wait until no tracked code runs, or until the deadline."""

@@ -365,7 +365,7 @@ class DurableRoutes:
         async def send() -> None:
             await all_of([self.earlier.wait_until_sent(), *(share.wait_until_sent() for share in shares)])
 
-        await first_of(send(), poll_until(lambda: self._me.shutdown.is_overdue))
+        await first_of(send(), self._me.shutdown.wait_until_overdue())
 
     def _log_unsent(self) -> None:
         # The bridges report what is lost with a temporary folder.

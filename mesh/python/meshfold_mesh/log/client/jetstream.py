@@ -122,7 +122,7 @@ class JetStream:
         self._labels = itertools.count(1)
         #: how often the connection was lost; the server may have restarted each time
         self.outages = 0
-        #: by when all nodes have reconnected, by the clock of the event loop; None while it is lost
+        #: when all nodes should have reconnected, by the clock of the event loop; None during an outage
         self.reconnected_at: float | None = None
         connection.transport.on_event(self._on_event)
 

@@ -28,7 +28,6 @@ from meshfold_core.model.route import Route, Secrecy
 from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.outbox import load_rows
 from meshfold_mesh.log.disk.sqlite import unavailable
@@ -95,6 +94,8 @@ class OutboxRecovery:
         self._delays: dict[str, asyncio.Event] = {}
         #: the outboxes that could not be read from the disk, or `_ALL`
         self._unreadable: set[str] = set()
+        #: set when one of those, or an outbox, has changed
+        self._changed = asyncio.Event()
         self._reporters: set[ProgressReporter] = set()
         #: the local routes by tag, as they were last declared
         self._local: dict[bytes, _SavedRoute] = {}
@@ -117,6 +118,8 @@ class OutboxRecovery:
         except (MeshfoldError, OSError):
             self._unreadable.add(name)
             raise
+        finally:
+            self._changed.set()
 
     async def stop(self) -> None:
         """Write the last report of each route that this run has not shared."""
@@ -149,8 +152,12 @@ class OutboxRecovery:
         scope.defer(partial(self._forget, name))
         scope.retrying("outbox", partial(self._attempt, name, partial(self._maintain, scope, saved_route)))
 
-    def _forget(self, name: str) -> None:
+    def _stop_waiting_for(self, name: str) -> None:
         self._unconfirmed.discard(name)
+        self._changed.set()
+
+    def _forget(self, name: str) -> None:
+        self._stop_waiting_for(name)
         self._unreadable.discard(name)
         self._writers.pop(name, None)
         self._delays.pop(name, None)
@@ -199,7 +206,7 @@ class OutboxRecovery:
         async def send() -> None:
             await outbox.until(lambda: outbox.confirmed >= outbox.last_batch)
             sender.is_urgent = False
-            self._unconfirmed.discard(outbox.rows.name)
+            self._stop_waiting_for(outbox.rows.name)
             await outbox.until(lambda: sender.error is not None and not sender.error.retryable)
 
         await first_of(reporter.run(), send())
@@ -213,7 +220,7 @@ class OutboxRecovery:
         # The last reports of a consumer say what continues its work. Those of this node are only repeated.
         last = outbox.last_batch if name == writer.route.address else outbox.last
         while outbox.confirmed >= last and not await self._has_lost_data(writer):
-            self._unconfirmed.discard(name)
+            self._stop_waiting_for(name)
             await writer.clean_up()
             if not outbox.size_bytes:
                 return False
@@ -253,6 +260,7 @@ class OutboxRecovery:
             key=saved_route.name,
             send_early=False,
         )
+        writer.outbox.on_change = self._changed.set
         return writer
 
     async def hand_over(self, route: Route[Any], options: ShareOptions, name: str) -> None:
@@ -304,11 +312,11 @@ class OutboxRecovery:
     async def wait_until_sent(self) -> None:
         """Wait until the outboxes are open, and the broker has the rows of those that can be sent now."""
         outboxes = self._log.outboxes
-        await poll_until(lambda: not outboxes.is_loading or _ALL in self._unreadable)
+        await self._until(lambda: not outboxes.is_loading or _ALL in self._unreadable)
         complete = {name for name in self._delays if outboxes.is_sent(name)}
         for name in self._delays.keys() - complete:
             self._delays[name].set()
-        await poll_until(lambda: not any(map(self._is_sending, self._unconfirmed - complete)))
+        await self._until(lambda: not any(map(self._is_sending, self._unconfirmed - complete)))
 
     def _is_sending(self, name: str) -> bool:
         if name in self._unreadable:
@@ -322,4 +330,9 @@ class OutboxRecovery:
 
     async def wait_until_confirmed(self) -> None:
         """Wait until the broker has all events that `start` has found, and the voters have confirmed that."""
-        await poll_until(lambda: not self._log.outboxes.is_loading and not self._unconfirmed)
+        await self._until(lambda: not self._log.outboxes.is_loading and not self._unconfirmed)
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._changed.clear()
+            await self._changed.wait()

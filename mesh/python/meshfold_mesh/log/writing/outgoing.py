@@ -153,6 +153,7 @@ class DurablePublisher(Publisher):
         problem = f"outbox of {self.route.text}"
         while error := await self._storing.attempt("outbox", partial(self._open, earlier), problem=problem):
             self._fail(error)
+            self.outbox.notify()
             await asyncio.sleep(CONFIRM_S)
         self._committer.wake()
         self.writer.start(self._each_round)
@@ -375,9 +376,9 @@ class DurablePublisher(Publisher):
             has_failed = self._state == "failed" or self._error(sending=True) is not None
             return has_failed or not self.writer.is_worth_waiting_for
 
-        await poll_until(lambda: is_blocked() or (outbox.is_open and self.has_staged(seq)))
+        await outbox.until(lambda: is_blocked() or (outbox.is_open and self.has_staged(seq)))
         row = outbox.last_batch
-        await poll_until(lambda: is_blocked() or outbox.sent >= row)
+        await outbox.until(lambda: is_blocked() or outbox.sent >= row)
 
     def awaits_stored(self, seq: int) -> bool:
         """Return whether a call of `reached` would return if a consumer had stored the events up

@@ -199,7 +199,7 @@ class RouteWriter:
     def is_worth_waiting_for(self) -> bool:
         """Whether the broker can be expected to get the unsent rows soon.
 
-        A transient error counts only while the voters are silent, too.
+        After a transient error, that is expected only while the voters respond.
         """
         policy_sync = self._log.policy_sync
         if self.route.local or self.refusal or not policy_sync.is_online:
