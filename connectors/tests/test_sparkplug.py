@@ -97,6 +97,27 @@ def test_a_gap_or_an_unknown_alias_requests_one_rebirth() -> None:
     assert (host.requests(after_s=1), host.requests()) == ([], ["spBv1.0/g/NCMD/n"])
 
 
+def test_repeated_gaps_do_not_each_cost_a_reading_for_every_metric() -> None:
+    host = Host()
+    metrics = [{"name": f"m{number}", "datatype": DOUBLE, "double_value": 1} for number in range(200)]
+
+    def lost(*sent: dict[str, Any]) -> list[str | None]:
+        readings = host.host.receive("spBv1.0/g/NDATA/n", payload(7, *sent))
+        return [item.key for item in readings if item.quality == "bad" and item.follows_loss]
+
+    for _ in range(2):
+        host.send("NBIRTH/n", 0, *metrics)
+        assert len(lost(metrics[0])) == len(metrics)
+        # A reading without a key is a gap of all keys, including those that are still bad.
+        assert lost() == ["g/n/m0", None]
+        host.send("DBIRTH/n/d", 8, metrics[1])
+        host.send("DDEATH/n/d", 9)
+        assert lost() == [None]
+    host = Host()
+    host.births()
+    assert lost() == lost() == ["g/n/load", "g/n/d/heat"]
+
+
 def test_a_metric_of_a_device_is_rejected_if_one_of_its_edge_node_has_the_same_key() -> None:
     def births(host: Host) -> dict[str | None, Any]:
         host.send("NBIRTH/n", 0, {"name": "d/x", "datatype": DOUBLE, "double_value": 1})

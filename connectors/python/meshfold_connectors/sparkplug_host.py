@@ -8,7 +8,7 @@ Invariant: an alias is resolved only by a birth that this connection has receive
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -37,6 +37,8 @@ NODES_MAX: Final = 16_384
 METRICS_MAX: Final = 1_000_000
 NODE_METRICS_MAX: Final = 65_536
 NAME_CHARS_MAX: Final = 255
+#: Up to this size of an edge node, each gap is reported for each metric, even if that is still bad.
+REPEATED_MAX: Final = 64
 _KINDS: Final = ("BIRTH", "DATA", "DEATH")
 _CONTROLS: Final = ("Node Control/", "Device Control/")
 #: The value of the property `Quality` for a good metric.
@@ -62,6 +64,8 @@ class _Node:
     session: object = None
     #: what its devices count towards the limits
     size: int = 0
+    #: by device: the metrics that have been good since its last gap. None if it has had none since its birth
+    recovered: dict[str, _Device] | None = None
     needs_rebirth: bool = False
     requested_s: float = -math.inf
 
@@ -123,13 +127,12 @@ class SparkplugHost:
         readings: list[Reading] = []
         if kind == "NBIRTH":
             node.session = session
+            node.recovered = None
             node.needs_rebirth = False
         elif "" not in node.devices:
             self._ask(name)
         elif payload.HasField("seq") and node.seq is not None and payload.seq % 256 != (node.seq + 1) % 256:
-            readings += _bad(
-                node.devices.values(), f"messages of the edge node {name} are missing", follows_loss=True
-            )
+            readings += _lost(node, f"messages of the edge node {name} are missing")
             self._ask(name)
         node.seq = payload.seq if payload.HasField("seq") else None
         if kind == "DDEATH":
@@ -168,6 +171,9 @@ class SparkplugHost:
     def _remove(self, node: _Node, names: list[str]) -> list[_Device]:
         removed = [node.devices.pop(name) for name in names if name in node.devices]
         size = sum(1 + len(device.types) for device in removed)
+        if node.recovered:
+            for name in names:
+                node.recovered.pop(name, None)
         node.size -= size
         self._size -= size
         return removed
@@ -191,8 +197,9 @@ class SparkplugHost:
         self._size += size
 
     def _readings(self, name: str, device_name: str, topic: str, payload: Any) -> Iterator[Reading]:
-        device = self._nodes[name].devices.get(device_name) or _Device()
-        node_keys = (self._nodes[name].devices.get("") or _Device()).keys if device_name else {}
+        node = self._nodes[name]
+        device = node.devices.get(device_name) or _Device()
+        node_keys = (node.devices.get("") or _Device()).keys if device_name else {}
         owner = f"{name}/{device_name}".removesuffix("/")
         for metric_name, metric in _flattened(
             payload.metrics, "", device, self._budget, with_templates=False
@@ -217,6 +224,8 @@ class SparkplugHost:
             for reading in readings:
                 if metric_name in device.types and reading.quality == "good":
                     device.keys[metric_name] = reading.key
+                    if node.recovered is not None:
+                        node.recovered.setdefault(device_name, _Device()).keys[metric_name] = reading.key
                 reading.partition = name
                 yield reading
 
@@ -270,6 +279,16 @@ def _refused(key: str, error: Exception, raw: bytes) -> Reading:
     return Reading(key=key, quality="refused", reason=str(error), raw=raw)
 
 
-def _bad(devices: Any, reason: str, *, follows_loss: bool = False) -> list[Reading]:
+def _lost(node: _Node, reason: str) -> list[Reading]:
+    """Return the readings of a gap. A small message must not cost one for each metric again and again."""
+    devices: Iterable[_Device] = node.devices.values()
+    if node.recovered is not None and node.size > REPEATED_MAX:
+        # The metrics that are still bad share one reading without a key, which is a gap of all keys.
+        devices = [*node.recovered.values(), _Device(keys={"": None})]
+    node.recovered = {}
+    return _bad(devices, reason, follows_loss=True)
+
+
+def _bad(devices: Iterable[_Device], reason: str, *, follows_loss: bool = False) -> list[Reading]:
     keys = dict.fromkeys(key for device in devices for key in device.keys.values())
     return [Reading(key=key, quality="bad", reason=reason, follows_loss=follows_loss) for key in keys]
