@@ -22,10 +22,13 @@ __all__ = ("SourceConformance",)
 
 #: The most that Python may allocate while a source rejects one message.
 MESSAGE_MEMORY_BYTES_MAX: Final = 64 << 20
-#: The CPU time for one message: these seconds, plus this multiple of the time for ordinary ones.
-MESSAGE_CPU_S_MAX: Final = 2.0
-MESSAGE_CPU_FACTOR_MAX: Final = 10
-#: At this size, a parser that is quadratic takes 5 s or more, and a linear one takes milliseconds.
+#: The CPU time for one message is limited to the sum of these multiples: of the time for `_reference_work`,
+#: and of that for ordinary messages. So the limit grows with the slowness of the machine.
+REFERENCE_FACTOR: Final = 100
+ORDINARY_FACTOR: Final = 10
+#: A message fails only if it exceeds the limit this often, because other work of the process counts, too.
+MEASUREMENTS: Final = 3
+#: At this size, a quadratic parser takes several times the limit, and a linear one takes milliseconds.
 TEXT_CHARS: Final = 28_000
 #: Repeated, they make a parser scan the same text again: unclosed quotes and brackets, separators, padding.
 _UNITS: Final = ('<>\\"', '";', "a=b;", ",", "[", "9", 'a","\n')
@@ -92,6 +95,11 @@ async def _check_memory(send: Callable[[], Awaitable[None]], rejections: Callabl
     assert peak_bytes < MESSAGE_MEMORY_BYTES_MAX, f"one message took {peak_bytes >> 20} MiB: use Setup.budget"
 
 
+def _reference_work() -> None:
+    """Take about 20 ms of CPU time on a typical machine."""
+    sum(range(1_000_000))
+
+
 async def _check_cpu_time(scenario: _Scenario) -> None:
     sends: dict[str, Callable[[], Awaitable[None]]] = {}
     if (send_costly := getattr(scenario.peer, "send_costly", None)) is not None:
@@ -105,10 +113,21 @@ async def _check_cpu_time(scenario: _Scenario) -> None:
             await step()
         return time.process_time() - began_s
 
-    limit_s = MESSAGE_CPU_S_MAX + MESSAGE_CPU_FACTOR_MAX * await cpu_time_s(scenario.deliver)
+    async def measure_limit_s() -> float:
+        began_s = time.process_time()
+        _reference_work()
+        reference_s = time.process_time() - began_s
+        return REFERENCE_FACTOR * reference_s + ORDINARY_FACTOR * await cpu_time_s(scenario.deliver)
+
+    limit_s = await measure_limit_s()
     for what, send in sends.items():
-        used_s = await cpu_time_s(send, scenario.deliver)
-        assert used_s < limit_s, f"{what} took {used_s:.1f} s of CPU time: parse it in one pass, or limit it"
+        measurements = 1
+        while (used_s := await cpu_time_s(send, scenario.deliver)) > limit_s:
+            assert measurements < MEASUREMENTS, (
+                f"{what} took {used_s:.1f} s of CPU time: parse it in one pass, or limit it"
+            )
+            measurements += 1
+            limit_s = await measure_limit_s()
 
 
 class SourceConformance:
