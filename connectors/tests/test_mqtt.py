@@ -371,3 +371,24 @@ def test_the_properties_of_a_message_are_read_as_paho_reads_them() -> None:
     for size in range(len(packet)):
         with pytest.raises(ConnectionError, match="malformed"):
             split_properties(packet[:size], has_id=True)
+
+
+@pytest.mark.parametrize("missing", [None, "_handle_publish", "_in_packet"])
+async def test_paho_parses_properties_only_if_it_lacks_the_private_names(
+    broker: Mosquitto, monkeypatch: pytest.MonkeyPatch, missing: str | None
+) -> None:
+    """The first case fails with a version of paho that lacks them. The others simulate such a version."""
+    parser = Mock(wraps=split_properties, side_effect=AttributeError if missing == "_in_packet" else None)
+    monkeypatch.setattr(mqtt_connection, "split_properties", parser)
+    if missing == "_handle_publish":
+        monkeypatch.delattr(mqtt_connection._Client, missing)
+    await broker.start()
+    source = MqttSource(broker.url, topics=["line/#"], fields={"value": "headers.unit"})
+    async with opened(source, declared("str")):
+        await source.read()
+        properties = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call] # paho does not type it
+        properties.UserProperty = [("unit", "bar")]
+        assert source._connection is not None
+        source._connection.client.publish("line/a", b"1", qos=1, properties=properties)
+        assert [item.value for item in await read_until(source, bool)] == ["bar"]
+        assert (source._connection.client.user_properties is None) == bool(missing)

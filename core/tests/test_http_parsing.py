@@ -5,7 +5,9 @@ from __future__ import annotations
 import importlib
 import itertools
 import re
+import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,6 +21,7 @@ def test_h11_accepts_the_same_lines_in_one_pass(name: str, start: bytes, invalid
     make_h11_linear()
     original = re.compile(getattr(importlib.import_module("h11._abnf"), name).encode())
     replaced = getattr(importlib.import_module("h11._readers"), f"{name}_re")
+    assert replaced.pattern != original.pattern, "this version of h11 has another expression"
 
     def parsed(pattern: re.Pattern[bytes], line: bytes) -> object:
         match = pattern.fullmatch(line)
@@ -32,3 +35,13 @@ def test_h11_accepts_the_same_lines_in_one_pass(name: str, start: bytes, invalid
     began_s = time.thread_time()
     assert replaced.fullmatch(start + b" " * 100_000 + invalid_end) is None
     assert time.thread_time() - began_s < 1
+
+
+@pytest.mark.parametrize("readers", [None, SimpleNamespace(), SimpleNamespace(header_field_re=len)])
+def test_a_version_of_h11_without_these_expressions_is_left_alone(
+    monkeypatch: pytest.MonkeyPatch, readers: object
+) -> None:
+    monkeypatch.setitem(sys.modules, "h11._readers", readers)
+    before = repr(readers)
+    make_h11_linear.__wrapped__()
+    assert repr(readers) == before

@@ -90,17 +90,21 @@ class _ClosingSocket(ssl.SSLSocket):
 
 
 class _Client(paho.Client):
-    """Leaves the properties of messages to `split_properties`. paho has no public hook for that."""
+    """Leaves the properties of messages to `split_properties`. paho has no public hook for that.
 
-    #: those of the message that is being delivered
+    A version of paho without these private names parses the properties itself.
+    """
+
+    #: those of the message that is being delivered, unless paho has parsed them
     user_properties: list[tuple[str, str]] | None = None
 
     def _handle_publish(self) -> MQTTErrorCode:
-        if self._protocol == paho.MQTTv5:
-            received = self._in_packet
-            has_id = bool(received["command"] & _QOS_BITS)
-            packet, self.user_properties = split_properties(bytes(received["packet"]), has_id=has_id)
-            received["packet"] = bytearray(packet)
+        with contextlib.suppress(AttributeError, KeyError, TypeError):
+            if self.protocol == paho.MQTTv5:
+                received = self._in_packet
+                has_id = bool(received["command"] & _QOS_BITS)
+                packet, self.user_properties = split_properties(bytes(received["packet"]), has_id=has_id)
+                received["packet"] = bytearray(packet)
         return super()._handle_publish()
 
 
@@ -178,7 +182,7 @@ class MqttConnection:
                 message.qos,
                 message.retain,
                 message.dup,
-                self.client.user_properties,
+                self.client.user_properties or getattr(message.properties, "UserProperty", None),
                 message.qos > 0 and not message.dup and self._packet_ids.has_skipped(message.mid),
             )
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import re
@@ -36,8 +37,9 @@ def make_h11_linear() -> None:
     """Replace the quadratic expressions of h11, the parser of httpx and uvicorn, for the whole process.
 
     One invalid header of 100 KB would otherwise take a minute. h11 has no limit or hook that applies earlier.
+    The expressions are private, so a version that has other ones is left as it is.
     """
-    readers = vars(importlib.import_module("h11._readers"))
     for name, (quadratic, linear) in _H11_REPLACEMENTS.items():
-        if name in readers:
+        with contextlib.suppress(ImportError, KeyError, AttributeError, TypeError, re.error):
+            readers = vars(importlib.import_module("h11._readers"))
             readers[name] = re.compile(readers[name].pattern.replace(quadratic, linear))
