@@ -59,6 +59,19 @@ def test_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
         assert last.writes.persist(store, TARGET) == 1
 
 
+def test_a_resumed_write_keeps_the_correlation_id_of_its_parents(tmp_path: Path) -> None:
+    # The second round uses the same numbers again.
+    for ids in (["order-7", None, ""], [None, "order-8", None]):
+        with Keyspace(tmp_path / "k") as store, Graph(name="plant") as graph:
+            graph.writes.persist(store)
+            for correlation in ids:
+                graph.writes.publish(TARGET, 1, parents=[graph.publish(MARKS, 1, correlation=correlation)])
+        with Keyspace(tmp_path / "k") as store, Graph(name="plant") as again:
+            again.writes.persist(store, TARGET)
+            assert [event.correlation for event in again.writes.run().sent] == ids
+            assert len(list(store.keys())) == 1, "only the epoch remains"
+
+
 @pytest.mark.covers("M75")
 def test_what_a_crash_left_on_its_way_is_sent_again_and_says_so(tmp_path: Path) -> None:
     code = textwrap.dedent(

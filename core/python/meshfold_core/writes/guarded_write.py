@@ -42,7 +42,7 @@ class GuardedWrite(Generic[T]):
     labels: list[str]
     baseline: tuple[bytes, bytes, int] | None
     after_baseline: tuple[bytes, bytes, int] | None
-    #: that of its parents. It is not stored
+    #: that of its parents
     correlation: str | None = None
     attempts: int = 0
     last_epoch: int = 0

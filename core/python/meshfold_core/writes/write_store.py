@@ -3,6 +3,8 @@
 A write is on disk when the call that created it returns. It is marked as `sending` before it is published.
 After a crash, a write with this mark may already have been published, so it is published again with the taint
 DELIVERY_DUPLICATED.
+
+The correlation id of a write has a key of its own, because earlier releases reject a record with a new field.
 """
 
 from __future__ import annotations
@@ -85,8 +87,14 @@ class WriteStore:
         with self._store.transaction() as change:
             for write, sending in writes:
                 change.put(("write", write.number), _WRITE.encode(_packed(write, sending)))
+                if write.correlation is None:
+                    # An earlier release may have left that of another write with this number.
+                    change.delete(("correlation", write.number))
+                else:
+                    change.put(("correlation", write.number), write.correlation.encode())
             for number in gone:
                 change.delete(("write", number))
+                change.delete(("correlation", number))
             change.put("epoch", epoch.to_bytes(8, "big"))
 
     def load(self, graph: GraphBase, routes: Mapping[bytes, Route[Any]]) -> list[GuardedWrite[Any]]:
@@ -110,7 +118,10 @@ class WriteStore:
                     path=str(self._store.path),
                     offset=0,
                 )
-            writes.append(_unpacked(int(entry.key[-1]), kept, partial(_route, graph, routes)))
+            write = _unpacked(int(entry.key[-1]), kept, partial(_route, graph, routes))
+            if (correlation := self._store.get(("correlation", write.number))) is not None:
+                write.correlation = correlation.decode(errors="replace")
+            writes.append(write)
         return writes
 
 

@@ -210,7 +210,7 @@ class Writes:
 
         After this call, a write is on disk when `publish` returns, and a graph with the same name resumes it
         after a restart. A write that may have been sent before a crash is sent again, tainted
-        DELIVERY_DUPLICATED. The epoch is stored too, but not the correlation id of a write.
+        DELIVERY_DUPLICATED. The epoch is stored too.
 
         :param routes: the routes of stored writes that the graph does not know yet
         :raises WiringError: if writes are waiting already, or a stored write uses an unknown route
