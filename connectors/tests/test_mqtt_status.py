@@ -13,7 +13,7 @@ from connectors.tests.support.direct import declared, events_of, opened, read_un
 from connectors.tests.support.real_peers import Mosquitto
 from meshfold.connectors import MqttSink, MqttSource
 from meshfold.core.errors import ConfigError
-from meshfold_connectors.conformance.harness import NUMBERS, until
+from meshfold_connectors.conformance.harness import NUMBERS, RESULTS, Harness, until
 
 pytestmark = pytest.mark.slow
 
@@ -91,6 +91,20 @@ async def test_the_end_of_the_old_node_does_not_outlast_a_failover(
             if old_id:
                 assert await shown(source, 2) == ["offline", "online"]
             assert await retained(broker) == ["online"]
+
+
+async def test_the_status_follows_a_sink_from_node_to_node(bench: Harness, broker: Mosquitto) -> None:
+    await broker.start()
+    async with panel(broker) as source, contextlib.AsyncExitStack() as old_node:
+        old = await old_node.enter_async_context(bench.mesh.node("old"))
+        old.sink("panel", sink_at(broker), of=RESULTS, failover=True)
+        assert await shown(source) == ["online"]
+        async with bench.mesh.node("new") as new:
+            await new.sink("panel", sink_at(broker), of=RESULTS, failover=True).ready()
+            await old_node.aclose()
+            assert await shown(source, 2) == ["offline", "online"]
+            assert await retained(broker) == ["online"]
+        assert await retained(broker) == ["offline"]
 
 
 async def test_a_status_that_the_broker_rejects_is_an_error(broker: Mosquitto) -> None:
