@@ -37,7 +37,7 @@ RETRY_AFTER_S_MAX: Final = 86_400.0
 SLEEP_S_MAX: Final = 3.0
 #: An access token is renewed after this fraction of its lifetime.
 RENEW_AFTER: Final = 0.8
-#: A server can set this many cookies (RFC 6265, section 6.1). Each later request pays for all of them.
+#: If a server sets more cookies (RFC 6265, section 6.1), all are discarded, because each slows every request.
 COOKIES_MAX: Final = 50
 #: An unclosed quote extends to the end of the header, so that no text is scanned twice.
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"?'

@@ -63,7 +63,8 @@ class TopicFilter(NamedTuple):
             return has_length and _agree(own, written)
         first = variable[0]
         start = own[first] if first < len(own) else None
-        if not _agree(own, written[:first]) or not _begins(start, written[first].partition("{")[0]):
+        has_start = start is None or start.startswith(written[first].partition("{")[0])
+        if not (has_start and _agree(own, written[:first])):
             return False
         if self.is_prefix or len(own) < len(written):
             return self.is_prefix
@@ -75,7 +76,3 @@ class TopicFilter(NamedTuple):
 
 def _agree(levels: Sequence[str | None], written: Sequence[str]) -> bool:
     return all(level in (None, text) for level, text in zip(levels, written, strict=False))
-
-
-def _begins(level: str | None, text: str) -> bool:
-    return level is None or level.startswith(text)

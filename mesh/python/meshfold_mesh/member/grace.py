@@ -23,7 +23,7 @@ __all__ = ("SavedKeys", "check_grace")
 #: How often the time is saved during one grace period. After a crash, the period ends up to one interval
 #: early. Each save costs ext4 about nine blocks, which matters for the flash storage of a small sensor.
 SAVES: Final = 12
-#: The later packets that are saved. At half of that, the node requests a complete one.
+#: The maximum number of packets in `key-updates`. At half of that, the node requests a complete packet.
 UPDATES_MAX: Final = 64
 
 
@@ -63,7 +63,7 @@ class SavedKeys:
             self._updates = split_packets(self._updates_path.read_bytes())
 
     def keep(self, packet: bytes) -> None:
-        """Save a newer packet with all keys in the background."""
+        """Save a newer, complete packet in the background."""
         self._packet = packet
         self.save()
         # An update can overtake the response to a query.
@@ -72,7 +72,7 @@ class SavedKeys:
         )
 
     def keep_update(self, packet: bytes) -> None:
-        """Save a packet with the keys that have changed in the background."""
+        """Save a packet that has only the changed keys, in the background."""
         self._save_updates([*self._updates, packet][-UPDATES_MAX:])
 
     @property
