@@ -322,3 +322,23 @@ async def test_uninterrupted_work_ends_before_its_caller_is_cancelled() -> None:
     await asyncio.wait([caller])
     assert caller.cancelled()
     assert written.is_set()
+
+
+async def test_a_problem_that_a_cancelled_task_clears_is_not_logged_as_resolved(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    reported = asyncio.Event()
+
+    async def work() -> None:
+        scope.report("state", "it does not fit")
+        reported.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            scope.clear("state")
+
+    scope = Scope("node")
+    scope.spawn("work", work())
+    await reported.wait()
+    await scope.close()
+    assert "only because its component has stopped: it does not fit" in caplog.messages[-1]

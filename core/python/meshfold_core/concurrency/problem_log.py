@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import Counter
 from collections.abc import Hashable
@@ -68,6 +69,8 @@ class ProblemLog:
         """
         if (logged := self._logged.pop(key, None)) is None:
             return []
+        # A task that is cancelled clears its problems in a `finally` block. A graph does not import asyncio.
+        stopped |= type(sys.exception()).__name__ == "CancelledError"
         why = ", only because its component has stopped" if stopped else ""
         return [f"cleared after {time.monotonic() - logged[0]:.1f} s{why}: {text}"]
 

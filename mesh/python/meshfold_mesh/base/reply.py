@@ -71,11 +71,11 @@ class Reply(Generic[T]):
         if self._future is None:
             raise WiringError(
                 "result() is not available for a call that was made in the node's event loop",
-                fix="await the reply there",
+                fix="await the reply there. The call itself continues, so do not repeat it",
                 item="reply",
             )
         if not self._future.done():
-            reject_in_loop("result()", "await the reply", self._loop)
+            reject_in_loop("result()", "await the reply. The call itself continues", self._loop)
         self._watch.mark_awaited()
         try:
             return self._future.result(timeout)
