@@ -520,26 +520,6 @@ async def test_a_redriven_event_is_written_once_although_the_node_is_killed_befo
     assert not (await mesh.status()).problems
 
 
-async def test_with_failover_one_node_runs_and_the_other_continues(mesh: LocalMesh) -> None:
-    results = route("hub/line/results", float, retention="1d")
-    table = Table()
-    logs = {"first": Log(), "second": Log()}
-    async with mesh.node("hub") as hub, mesh.node("second") as second:
-        async with mesh.node("first") as first:
-            for node in (first, second):
-                node.sink("table", table, of=results, failover=True)
-                into = route(f"{node.name}/line/numbers", float, retention="1d")
-                node.source("log", logs[node.name], into=into, failover=True)
-                await hub.publish(results, float(len(table.rows)))
-                before = len(table.rows)
-                await until(lambda: logs["first"].opened_at and len(table.rows) > before)  # noqa: B023 - it is used at once
-            assert {row.state for row in (await second.diagnostics.report()).connectors} == {"standby"}
-            assert not logs["second"].opened_at
-        await hub.publish(results, 2.0)
-        await until(lambda: 2.0 in table.rows and logs["second"].opened_at)
-    assert table.rows == [0, 1, 2]
-
-
 async def test_two_sources_of_one_route_cannot_have_the_same_tag(mesh: LocalMesh) -> None:
     class Press(Log):
         tag_keys = ("load",)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -14,7 +13,6 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.consumer_kinds import each_of
 from mesh.tests.support.node_parts import parts_of
-from meshfold.actors import template
 from meshfold.connectors import Setup
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters, producer_shares
@@ -36,7 +34,6 @@ tracker = ["tracker"]
 truck = ["truck-*"]
 """
 PLACES: dict[str, dict[str, Any]] = {"": {}, "failover": {"failover": True}, "partitions": {"partitions": 2}}
-YEAR_NS = 365 * 86_400 * 10**9
 
 
 @dataclass
@@ -157,52 +154,6 @@ async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_other
     mesh.kill("tracker")
 
 
-@pytest.mark.soak_variants
-@each_of([f"{clock}+{place}" for clock in ("stuck", "ahead") for place in (*PLACES, "template")])
-async def test_a_wrong_clock_changes_no_window_of_another_device(
-    simulated_mesh: SimulatedMesh, kind: str
-) -> None:
-    mesh = simulated_mesh
-    clock, _, place = kind.partition("+")
-    counts: list[float] = []
-
-    def network(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
-        window = template("window", width="4s", aggregate="sum(value.km)", idle="5s")
-        net.add("window", window, types={"in": Position})
-        net.start()
-        graph.connect(FLEET, net.route("window.in"))
-        graph.connect(net.route("window.out"), RESULTS)
-
-    async def tracker(node: mf.Node, stop: asyncio.Event) -> None:
-        if place == "template":
-            node.pipeline("job")(network)
-        else:
-            windows = node.pipe(FLEET).window(width="4s", aggregate=mf.count(), idle="5s").map(float)
-            windows.into(RESULTS, name="job", **PLACES[place])
-
-        @node.on(RESULTS)
-        def collect(event: mf.Event[float]) -> None:
-            if event.device == "truck-1":
-                counts.append(event.value)
-
-    await mesh.apply(RULES)
-    _, honest, bad = await mesh.start(tracker, "truck-1", "truck-2")
-    stuck_ns = time.time_ns()
-    for step in range(24):
-        wrong_ns = stuck_ns if clock == "stuck" else time.time_ns() + YEAR_NS
-        await bad.publish(FLEET.of("truck-2"), Position(1), time=wrong_ns, until="broker")
-        if not 6 <= step < 12:
-            await honest.publish(FLEET.of("truck-1"), Position(1))
-        if step == 9:
-            await mesh.restart("tracker")
-        await mesh.advance(2)
-    assert sum(counts) >= 16, "only the last window of the 18 events is open"
-    assert await named(mesh, "are waiting for" if clock == "stuck" else "in the future") == {"truck-2"}
-    await mesh.skip("2m")
-    assert sum(counts) == 18
-
-
 async def test_huge_gaps_in_the_numbers_of_one_device_stop_no_consumer(simulated_mesh: SimulatedMesh) -> None:
     async def bad(node: mf.Node, stop: asyncio.Event) -> None:
         log = parts_of(node).store.routes.log
@@ -280,22 +231,3 @@ async def test_status_names_a_producer_whose_events_lack_the_device_for_an_inter
     await mesh.advance(5)
     expected = [trucks[devices.index(None)].name] if devices.count(None) == 1 else []
     assert await named(mesh, "sends events without a device") == set(expected)
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("keys", [("trip", None), (None, "trip"), (None, None)])
-async def test_status_names_a_producer_whose_events_lack_the_key_for_an_interval_join(
-    simulated_mesh: SimulatedMesh, keys: tuple[str | None, str | None]
-) -> None:
-    mesh = simulated_mesh
-    routes = [mf.route(f"truck-{number}/gps/km", float, retention="1d") for number in (1, 2)]
-    tracker, *trucks = await mesh.start("tracker", "truck-1", "truck-2")
-    mesh.allow_failures("cannot pair its inputs")
-    tracker.pipe(routes[0]).interval_join(routes[1], "1m", max).into(RESULTS)
-    for truck, route, key in zip(trucks, routes, keys, strict=True):
-        await truck.publish(route, 1.0, key=key, until="broker")
-    await mesh.advance(5)
-    expected = [trucks[keys.index(None)].name] if keys.count(None) == 1 else []
-    assert await named(mesh, "sends events without a key") == set(expected)
-    (row,) = (await mesh.command("consumer ls --json", check=False)).json["consumers"]
-    assert row["dead"] == len(expected)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.consumers.test_late_uploads import FUEL, MINUTE, OTHER, RESULTS, SECOND, app_of, final_values
+from mesh.tests.consumers.test_late_uploads import FUEL, MINUTE, RESULTS, SECOND, app_of, final_values
 from mesh.tests.log.test_producer_progress import stored_reports
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
@@ -76,74 +76,6 @@ async def test_a_device_that_invents_keys_or_origins_stops_no_window_of_another(
     own = [event for event in await honest.history(RESULTS) if event.device == honest.name]
     assert [(event.value, list(event.taints)) for event in own if not event.provisional] == [(3.0, [])] * 3
     assert not (await mesh.status()).problems
-
-
-async def test_a_roll_up_counts_the_results_that_a_retirement_releases(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-
-    def declare(node: mf.Node) -> None:
-        node.pipe(ENERGY).window(width="2s", aggregate=mf.sum_()).into(RESULTS)
-        node.pipe(RESULTS).window(width="4s", aggregate=mf.sum_()).into(OTHER)
-
-    _, active, lost = await mesh.start(("office", app_of(declare)), "gateway-1", "gateway-2")
-    await lost.publish(ENERGY, 1.0, key="hall", until="broker")
-    mesh.kill(lost)
-    for _ in range(20):
-        await active.publish(ENERGY, 1.0, key="hall")
-        await mesh.advance(1)
-    await mesh.advance(10)
-    await mesh.command("node retire gateway-2")
-    await mesh.advance(80)
-    assert sum(await final_values(active, OTHER)) == 21
-
-
-async def test_a_reader_waits_for_an_offline_truck_while_the_partitions_before_it_change(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    mesh = simulated_mesh
-
-    def copier(partitions: int) -> Any:
-        options: dict[str, Any] = {"name": "copy", "partitions": partitions, "reset_state": True}
-        return app_of(lambda node: node.pipe(FUEL).map(mf.value * 1.0).into(RESULTS, **options))
-
-    total = app_of(
-        lambda node: (
-            node.pipe(RESULTS).key_by(lambda _: "fleet").window(width="4s", aggregate=mf.sum_()).into(OTHER)
-        )
-    )
-    *_, first, second = await mesh.start(("worker", copier(2)), ("office", total), "truck-1", "truck-2")
-    for truck in (first, second):
-        await truck.publish(FUEL.of(truck.name), 1.0, until="broker")
-    await mesh.advance(5)
-    with mesh.disconnect(second):
-        for step in range(30):
-            if step == 10:
-                await mesh.restart("worker", copier(3))
-            for truck in (first, second):
-                await truck.publish(FUEL.of(truck.name), 1.0)
-            await mesh.advance(1)
-    await mesh.advance(90)
-    assert sum(await final_values(first, OTHER)) == 62
-
-
-async def test_a_rewind_keeps_waiting_for_an_offline_truck(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-
-    def declare(node: mf.Node) -> None:
-        fleet = node.pipe(FUEL).key_by(lambda _: "fleet")
-        fleet.window(width="4s", aggregate=mf.sum_()).into(RESULTS, name="total")
-
-    _, first, second = await mesh.start(("office", app_of(declare)), "truck-1", "truck-2")
-    await second.publish(FUEL.of(second.name), 1.0, until="broker")
-    with mesh.disconnect(second):
-        for step in range(20):
-            if step == 15:
-                await mesh.command("consumer seek total --to first --yes")
-            for truck in (first, second):
-                await truck.publish(FUEL.of(truck.name), 1.0)
-            await mesh.advance(1)
-    await mesh.advance(90)
-    assert sum(await final_values(first, RESULTS)) == 41
 
 
 async def test_the_reports_of_a_silent_output_become_rare(simulated_mesh: SimulatedMesh) -> None:

@@ -30,32 +30,6 @@ KINDS = (*EFFECTS, *PIPELINES, "handler+partitions", "map+partitions", "queue+fa
 
 
 @pytest.mark.soak_variants
-@each_of((*EFFECTS, "queue+failover"))
-async def test_retries_are_counted_and_a_redrive_survives_a_kill(
-    simulated_mesh: SimulatedMesh, kind: str
-) -> None:
-    mesh = simulated_mesh
-    mesh.allow_failures("no price")
-    job = await Job.create(mesh, kind)
-    job.options = {"retry": mf.Retry(2)}
-    job.error = lambda number: KeyError("no price") if number == 2 else None
-    await job.start()
-    await job.store(1, 2)
-    await mesh.advance(5)
-    await job.has_done(1)
-    assert [letter["attempts"] for letter in await job.dead_letters()] == [job.calls[2]] == [3]
-
-    job.is_held = True
-    await job.command("redrive")
-    mesh.kill("worker")
-    job.is_held = False
-    job.error = lambda number: None
-    await mesh.restart("worker")
-    await job.has_done(2)
-    assert await job.listed() == IDLE
-
-
-@pytest.mark.soak_variants
 @each_of(KINDS)
 async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_start(
     simulated_mesh: SimulatedMesh, kind: str

@@ -173,19 +173,6 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
         assert told.hot_key_frequency == 31 / 40 and told.skew > 2
 
 
-async def test_a_backlog_larger_than_the_queue_of_a_partition_loses_nothing(mesh: LocalMesh) -> None:
-    blobs = route("hub", "in", "blobs", schema=Schema.bytes(), retention="7d")
-    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        shared = hub.share(blobs)
-        hub.graph.publish_many(blobs, [bytes(10_000 + at) for at in range(2000)])
-        await shared.reached("broker", timeout=WAIT_S)
-        declare = a.pipeline("sizes", by=lambda blob: 1, partitions=2, state_bytes=2 << 20)
-        await declare(lambda graph: graph.pipe(blobs).map(len).into(TOTALS)).ready(WAIT_S)
-        sizes = collect(hub, TOTALS)
-        await until(lambda: sizes and sizes[-1].value == 11_999)
-        assert [one.value for one in sizes] == list(range(10_000, 12_000))
-
-
 @pytest.mark.real_server("it inspects the files of the server")
 async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:

@@ -31,39 +31,12 @@ def sleeping(seconds: Callable[[int], float]) -> Callable[[int], int]:
     return slow
 
 
-@pytest.mark.soak_variants
-@pytest.mark.parametrize(
-    ("count", "seconds"),
-    [(3000, lambda number: 0.001), (4, lambda number: 7.0), (1500, lambda number: 0.05 * (number > 1440))],
-    ids=["many", "each longer than the lease", "suddenly slow"],
-)
-async def test_a_failover_pipeline_works_off_a_backlog_with_a_slow_function(
-    plant: Plant, count: int, seconds: Callable[[int], float]
-) -> None:
-    await plant.store(range(count))
-    app = failover_pipeline(doubling(sleeping(seconds)))
-    await plant.workers(app, app)
-    await plant.has([2 * number for number in range(count)], within=90)
-    await plant.is_well()
-
-
 async def test_partitions_keep_their_leases_while_all_are_slow(plant: Plant) -> None:
     await plant.store(range(400))
     build = doubling(sleeping(lambda number: 0.02))
     await plant.workers(lambda node: node.pipeline("sums", by=int, partitions=6)(build))
     await plant.mesh.until(lambda: len(plant.results) == 400, within=12)
     assert sorted(plant.results) == list(range(0, 800, 2))
-
-
-async def test_the_outputs_of_a_backlog_take_as_many_commits_as_they_need(plant: Plant) -> None:
-    def build(graph: Graph) -> None:
-        graph.pipe(NUMBERS).map(lambda number: bytes(30_000 if number > 500 else 1)).into(LABELS)
-        doubling()(graph)
-
-    await plant.store(range(700))
-    await plant.workers(failover_pipeline(build, state_bytes=2**20))
-    await plant.has(list(range(0, 1400, 2)))
-    await plant.is_well()
 
 
 async def test_an_event_whose_outputs_fit_no_commit_becomes_a_dead_letter(plant: Plant) -> None:

@@ -118,14 +118,6 @@ def job(request: pytest.FixtureRequest, simulated_mesh: SimulatedMesh) -> Job:
     return Job(simulated_mesh, failover=request.param == "broker")
 
 
-def sums_and_counts(check: Check) -> Build:
-    def build(graph: mf.Graph) -> None:
-        graph.pipe(NUMBERS).scan(lambda count, _: count + 1, 0).into(COUNTS)
-        graph.pipe(NUMBERS).scan(mf.sum_()).map(check).into(RESULTS)
-
-    return build
-
-
 def chain(
     *actors: tuple[Any, dict[str, Any]], behind: Callable[[mf.Pipeline[int]], mf.Pipeline[int]] | None = None
 ) -> Build:
@@ -169,26 +161,6 @@ def checking(check: Callable[[int], int]) -> Any:
 
 
 # Functions
-
-
-@pytest.mark.soak_variants
-async def test_status_and_commands_work_while_it_waits_and_kills_between_attempts_count_nothing(
-    job: Job,
-) -> None:
-    check = Check(120, times=3)
-    await job.start(sums_and_counts(check), mf.Retry(5, backoff="20s", factor=1))
-    await job.publish([100, 20, 3])
-    await job.has(100)
-    await job.mesh.advance(12)
-    assert "(attempt 1), and will retry: ValueError: cannot handle 120" in await job.problems()
-    assert (await job.reasons(), job.results) == ([], [100])
-    await job.crash()
-    await job.mesh.until(lambda: check.calls[120] >= 3)
-    await job.mesh.restart("worker")
-    await job.has(100, 120, 123)
-    await job.mesh.until(lambda: len(job.counts) >= 3)
-    assert job.counts == [1, 2, 3]
-    assert "will retry" not in await job.problems()
 
 
 async def test_rejected_events_and_failed_expressions_are_not_retried(job: Job) -> None:

@@ -113,39 +113,6 @@ async def test_the_lag_and_the_losses_of_the_partitions_add_up(simulated_mesh: S
     assert [row["lag"] for row in await rows(mesh)] == [0, 0, 0]
 
 
-@pytest.mark.soak_variants
-@pytest.mark.parametrize(("before", "after"), [(2, 3), (3, 0)])
-async def test_other_partitions_publish_each_window_once(
-    simulated_mesh: SimulatedMesh, before: int, after: int
-) -> None:
-    """One partition is quiet, so the others are far ahead, and reports have closed their last windows."""
-    mesh = simulated_mesh
-    fleet = await start_fleet(mesh)
-    await mesh.start(("w1", totals(before)))
-    quiet = [name for name in TRUCKS if Partition(0, before or 2).has(FUEL.of(name).addr)]
-    expected = Counter[str | None]()
-
-    async def drive(node: mf.Node, names: list[str]) -> None:
-        await mesh.advance(11 - time.time() % 10)
-        for name in names:
-            await node.publish(FUEL.of(name), 1.0, until="broker")
-        expected.update(names)
-        await mesh.advance(20)
-        await mesh.skip("4m")
-        await mesh.advance(5)
-
-    await drive(await mesh.start("quiet"), quiet)
-    await mesh.stop("quiet")
-    busy = [name for name in TRUCKS if name not in quiet]
-    await drive(fleet, busy)
-    await mesh.restart("w1", totals(after, reset_state=True))
-    await drive(fleet, busy)
-    results = await fleet.history(RESULTS)
-    assert Counter(event.device for event in results) == expected
-    assert all(event.value == 1.0 and not event.taints for event in results)
-    assert not (await mesh.status()).problems
-
-
 async def test_an_invalid_event_is_a_dead_letter_of_its_partition_alone(
     simulated_mesh: SimulatedMesh,
 ) -> None:

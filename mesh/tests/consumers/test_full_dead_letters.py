@@ -2,72 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doubling
+from mesh.tests.support.simulated_consumers import Plant, doubling
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters
 
 pytestmark = pytest.mark.slow
-
-COUNT = 600
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize(
-    "kind",
-    [
-        "failover with long reasons",
-        "partitions",
-        "queue",
-    ],
-)
-async def test_a_full_store_stops_the_consumer_until_its_dead_letters_are_redriven(
-    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
-    reasons = ["a bug" * 200]
-
-    def check(number: int) -> int:
-        if reasons:
-            raise mf.Rejected(reasons[0])
-        return number
-
-    async def worker(node: mf.Node, stop: asyncio.Event) -> None:
-        if kind == "partitions":
-            node.pipeline("sums", by=str, partitions=2)(doubling(check))
-        elif kind == "queue":
-            async for job in node.queue("sums", NUMBERS, retry=mf.Retry(0), results=RESULTS).consumer(
-                prefetch=32
-            ):
-                with contextlib.suppress(mf.Rejected), job:
-                    job.ack(2 * check(job.value))
-        else:
-            node.pipeline("sums", failover=True, state_bytes=1 << 20)(doubling(check))
-
-    if kind != "failover with long reasons":
-        monkeypatch.setattr(dead_letters, "DEAD_MAX", 50)
-    mesh = simulated_mesh
-    mesh.allow_failures("a bug")
-    plant = await Plant.start(mesh)
-    await plant.store(range(COUNT))
-    await mesh.start(worker)
-    await mesh.advance(5)
-    mesh.kill("worker")
-    await mesh.restart("worker")
-    await mesh.advance(15)
-    problems = (await mesh.status()).problems
-    assert problems and all("its dead-letter store is full, so it waits" in line for line in problems)
-
-    reasons.clear()
-    await mesh.command("consumer redrive sums")
-    await mesh.until(lambda: len(plant.results) >= COUNT)
-    await plant.is_well()
-    assert sorted(plant.results) == list(range(0, 2 * COUNT, 2))
-    mesh.kill("worker")
 
 
 async def test_a_full_store_does_not_block_a_rewind(

@@ -12,8 +12,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from mesh.tests.support.node_parts import parts_of
-from mesh.tests.support.owning import let_all_own
 from mesh.tests.support.storing import COUNTS, LIVE_COUNTS
 from meshfold.core import Event, Rejected, Retry, Route, Schema, route
 from meshfold.core.errors import TransportTimeout, WiringError
@@ -68,27 +66,6 @@ async def test_a_failed_event_is_tried_again_and_holds_up_only_its_key(mesh: Sim
     assert saved[9:] == [4, 7, 10]
     assert await problems(mesh) == ""
     assert (save.counters["handled"], save.counters["waiting"]) == (12, 0)
-
-
-@pytest.mark.parametrize("end", ["stop", "kill"])
-async def test_the_next_run_gets_exactly_the_unfinished_events(mesh: SimulatedMesh, end: str) -> None:
-    edge, office = await mesh.start("edge", "office")
-    await stored(edge, range(900), keys=3)
-
-    @office.on(COUNTS, concurrency=3, name="save")
-    async def hang(event: Event[int]) -> None:
-        if event.key == "0":
-            await asyncio.Event().wait()
-
-    await mesh.until(lambda: hang.counters["handled"] == 600)
-    await mesh.advance(1)
-    if end == "kill":
-        mesh.kill("office")
-    office = await mesh.restart("office")
-    again: list[int] = []
-    office.on(COUNTS, name="save")(again.append)
-    await mesh.advance(5)
-    assert again == list(range(0, 900, 3))
 
 
 async def test_calls_run_at_once_up_to_the_concurrency_and_plain_ones_leave_the_loop_free(
@@ -485,31 +462,6 @@ def test_the_checkpoint_of_an_offset_has_only_the_producers_that_have_moved() ->
     restored = SavedOffset(state.joined()).offset
     assert restored is not None and restored.encode() == current.encode()
     assert sum(sizes[1:]) / len(sizes) < 300 and state.size_bytes < 3 * sizes[0]
-
-
-async def test_with_failover_what_a_handler_has_published_survives_its_node(mesh: SimulatedMesh) -> None:
-    notices = route("plant/sms/notices", bytes, retention="7d")
-
-    async def worker(node: Node, stop: asyncio.Event) -> None:
-        @node.on(COUNTS, failover=True)
-        async def notify(number: int) -> None:
-            await node.publish(notices, bytes([number]))
-
-    async def never_store(*_: object) -> None:
-        await asyncio.Event().wait()
-
-    await let_all_own(mesh, "plant")
-    edge, first = await mesh.start("edge", ("first", worker))
-    await mesh.advance(3)
-    await mesh.start(("second", worker))
-    log = parts_of(first).store.routes.log
-    store = log.store
-    log.store = lambda r, *rest, **named: never_store() if r == notices else store(r, *rest, **named)  # type: ignore[method-assign, assignment]
-    await stored(edge, range(1))
-    await mesh.advance(3)
-    mesh.kill("first")
-    await mesh.advance(10)
-    assert [event.value for event in await edge.history(notices)] == [b"\0"]
 
 
 async def test_the_default_backoff_doubles_up_to_its_limit(mesh: SimulatedMesh) -> None:

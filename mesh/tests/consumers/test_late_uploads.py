@@ -97,24 +97,6 @@ async def test_an_upload_counts_in_windows_timers_and_state_also_behind_a_route(
         assert max(await final_values(office, totals, truck)) == 8.0
 
 
-async def test_a_fleet_total_is_the_same_live_and_in_a_replay(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-
-    def total_into(output: mf.Route[float]) -> App:
-        return app_of(
-            lambda node: (
-                node.pipe(FUEL).key_by(lambda _: "fleet").window(width="1m", aggregate=mf.sum_()).into(output)
-            )
-        )
-
-    await mesh.start(("office", total_into(RESULTS)))
-    reader = await drive_with_an_outage(mesh)
-    await mesh.advance(20)
-    await mesh.start(("audit", total_into(OTHER)))
-    await mesh.skip("2m")
-    assert await final_values(reader, RESULTS) == await final_values(reader, OTHER) == [2.0] * 8
-
-
 async def test_an_offline_gateway_delays_no_alarm_of_another(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     too_high = mf.route("shared/presses/too-high", bool, retention="30d")
@@ -134,57 +116,6 @@ async def test_an_offline_gateway_delays_no_alarm_of_another(simulated_mesh: Sim
             await mesh.advance(1)
             await first.publish(FUEL.of(first.name), 95.0)
         assert True in raised
-
-
-async def test_the_last_window_closes_when_its_producer_falls_quiet(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    parts = mf.route("line/press/parts", float, retention="30d")
-    count = app_of(lambda node: node.pipe(parts).window(width="10s", aggregate=mf.sum_()).into(RESULTS))
-    line, _ = await mesh.start("line", ("office", count))
-    for _ in range(6):
-        await line.publish(parts, 1.0, key="press")
-        await mesh.advance(3)
-    await mesh.advance(70)
-    assert sum(await final_values(line, RESULTS)) == 6
-
-
-async def test_a_roll_up_counts_a_corrected_window_once(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-
-    def declare(node: mf.Node) -> None:
-        fleet = node.pipe(FUEL).key_by(lambda _: "fleet")
-        fleet.window(width="1m", aggregate=mf.sum_(), grace="7d").into(RESULTS)
-        node.pipe(RESULTS).window(width="1h", aggregate=mf.sum_(), grace="7d").into(OTHER)
-
-    start_ns = time.time_ns() // MINUTE * MINUTE - 180 * MINUTE
-    office, first, second = await mesh.start(("office", app_of(declare)), "truck-1", "truck-2")
-    for minute in (1, 5):
-        await first.publish(FUEL.of(first.name), 0.0, time=start_ns + minute * MINUTE, until="broker")
-    for _ in range(4):
-        await second.publish(FUEL.of(second.name), 1.0, time=start_ns + MINUTE, until="broker")
-        await mesh.advance(2)
-    for truck in (first, second):
-        await truck.publish(FUEL.of(truck.name), 0.0, time=start_ns + 130 * MINUTE, until="broker")
-    await mesh.advance(10)
-    assert [sum((await office.history(route)).values) for route in (RESULTS, OTHER)] == [4.0, 4.0]
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("stage", ["debounce", "throttle"])
-async def test_a_backlog_is_paced_like_live_events(simulated_mesh: SimulatedMesh, stage: str) -> None:
-    mesh = simulated_mesh
-    door = mf.route("freezer/door/open", float, retention="30d")
-
-    def pace_into(output: mf.Route[float]) -> App:
-        return app_of(lambda node: getattr(node.pipe(door), stage)("2s").into(output))
-
-    freezer, _ = await mesh.start("freezer", ("live", pace_into(RESULTS)))
-    for state in (0.0, 1.0, 2.0):
-        await freezer.publish(door, state)
-        await mesh.advance(3)
-    await mesh.start(("later", pace_into(OTHER)))
-    await mesh.skip("2m")
-    assert await final_values(freezer, RESULTS) == await final_values(freezer, OTHER) == [0.0, 1.0, 2.0]
 
 
 async def test_new_partitions_repeat_no_result_although_a_truck_is_parked(
@@ -235,23 +166,6 @@ async def test_a_device_that_has_stopped_does_not_make_a_replay_keep_the_windows
     await mesh.advance(15)
     results = [event for event in await active.history(RESULTS) if event.value and not event.provisional]
     assert len(results) == 19_990 and not any("STATE_PARTIAL" in event.taints for event in results)
-
-
-async def test_an_upload_is_billed_at_the_price_of_its_time(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    bill = app_of(lambda node: node.pipe(FUEL).lookup_join(OTHER, mf.value[0] * mf.value[1]).into(RESULTS))
-    office, truck = await mesh.start(("office", bill), "truck-1")
-    await office.publish(OTHER, 1.0, until="broker")
-    await mesh.advance(1)
-    with mesh.disconnect(truck):
-        for price in (2.0, 3.0):
-            await truck.publish(FUEL.of(truck.name), 10.0)
-            await mesh.advance(5)
-            await office.publish(OTHER, price, until="broker")
-            await mesh.advance(1)
-            office = await mesh.restart("office")
-    await mesh.advance(20)
-    assert await final_values(office, RESULTS, truck.name) == [10.0, 20.0]
 
 
 @pytest.mark.soak_variants

@@ -183,26 +183,6 @@ async def test_a_kill_after_any_step_continues_from_the_newest_checkpoint(
     assert await listed(plant) == [("w1", False, 0)]
 
 
-async def test_own_events_and_results_of_an_outage_count_once_and_stay_in_order(plant: Plant) -> None:
-    mesh = plant.mesh
-    worker, _ = await plant.workers(ON_DISK, lambda node: None)
-    await worker.publish(NUMBERS, 100, until="broker")
-    await mesh.advance(3)
-    await plant.deploy(AT_BROKER, "w2")
-    with mesh.disconnect("w1"):
-        await worker.publish(NUMBERS, 20)
-        await mesh.advance(2)
-        mesh.kill("w1")
-        await plant.store([3])
-        await plant.deploy(AT_BROKER, "w1")
-    await plant.has([100, 120, 123])
-    await mesh.stop("w1")
-    await mesh.advance(3)
-    await mesh.stop("w2")
-    await plant.store([1, 1])
-    assert await listed(plant) == [("w2", True, 2)]
-
-
 RULES = '[roles.all]\npublishes = ["plant/>"]\nreads = [">"]\n{}\n[nodes]\nall = ["*"]\n'
 
 

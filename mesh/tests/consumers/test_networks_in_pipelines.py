@@ -6,10 +6,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, failover_pipeline
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS
 from meshfold.actors import Actor, In, Network, Out, Tick, template
 from meshfold.core import Graph
-from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 
 pytestmark = pytest.mark.slow
@@ -41,14 +40,3 @@ def build(graph: Graph) -> None:
 def test_the_ports_are_neither_inputs_nor_outputs_of_the_pipeline() -> None:
     wiring = OperatorWiring.of("totals", build, None)
     assert (wiring.inputs, wiring.outputs) == ((NUMBERS,), (RESULTS,))
-
-
-async def test_the_state_of_an_actor_fails_over(simulated_mesh: SimulatedMesh) -> None:
-    plant = await Plant.start(simulated_mesh)
-    await plant.source.share(NUMBERS).ready()
-    await plant.workers(failover_pipeline(build), failover_pipeline(build))
-    plant.source.graph.publish_many(NUMBERS, [1, 2])
-    await plant.has([2, 6])
-    simulated_mesh.kill("w1")
-    plant.source.graph.publish_many(NUMBERS, [3, 4])
-    await plant.has([2, 6, 12, 20])

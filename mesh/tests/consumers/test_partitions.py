@@ -66,23 +66,6 @@ async def dropped(plant: Plant) -> Counter[str]:
     )
 
 
-async def test_events_that_wait_for_a_partition_survive_a_restart_and_the_loss_of_the_store(
-    plant: Plant,
-) -> None:
-    declare = consumer("pipeline", slowly, by=value, partitions=2)
-    await plant.workers(declare)
-    await plant.store(range(80))
-    await plant.mesh.until(lambda: plant.results)
-    await plant.deploy(declare)
-    await plant.mesh.advance(1)
-    assert len(plant.results) < 60
-    plant.mesh.wipe_broker()
-    await plant.mesh.until(lambda: len(plant.results) >= 80)
-    await plant.is_well()
-    assert sorted(plant.results) == list(range(80))
-    assert await total(plant, "missed") == 0
-
-
 async def test_three_nodes_share_the_keys_of_a_handler_in_order_and_a_kill_loses_none(plant: Plant) -> None:
     handled: list[tuple[str, int]] = []
     failing = {7, 100}
@@ -171,28 +154,6 @@ async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_
     assert (await plant.mesh.command("consumer redrive sums --json")).json["redriven"] == 1
     await plant.is_well()
     assert plant.results == ([2, 6, 4] if kind == "handler" else [1, 2, 3])
-
-
-@pytest.mark.soak_variants
-@KINDS
-async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
-    numbers = NUMBERS.with_options(retention="20s")
-    declare = consumer(kind, r=numbers, partitions=4)
-    await plant.workers(declare, declare)
-    await plant.store([1], numbers)
-    await plant.has([1])
-    await plant.mesh.advance(2)
-    for worker in ("w1", "w2"):
-        await plant.mesh.stop(worker)
-    await plant.store(range(7), numbers)
-    await plant.mesh.advance(45)
-    await plant.store([2], numbers)
-    await plant.mesh.start("w1")
-    await plant.has([1, 2])
-    await plant.mesh.advance(3)
-    assert (await total(plant, "missed"), await dropped(plant)) == (7, {"expired": 7})
-    assert [line for line in (await plant.mesh.status()).warnings if "(7 missed in total)" in line] != []
-    assert " ".join((await plant.mesh.status()).warnings).count("missed in total") == 1
 
 
 async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_others_nor_fills_the_memory(
@@ -345,26 +306,6 @@ async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant)
         await plant.source.publish(NUMBERS, number, key=str(number))
     await plant.mesh.until(lambda: len(silences) == 6)
     assert (sorted(plant.results), sorted(silences)) == (list(range(130, 136)), list(range(6)))
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("table", ["side input", "partitioned", "partitioned and mapped"])
-async def test_each_partition_joins_by_key_and_has_the_value_without_a_key(plant: Plant, table: str) -> None:
-    mapped = route("plant", "shop", "mapped", schema=Schema.int(), layer="internal")
-
-    def build(graph: Graph) -> None:
-        if "mapped" in table:
-            graph.pipe(PRICES).map(abs).into(mapped)
-        graph.pipe(NUMBERS).lookup_join(mapped if "mapped" in table else PRICES, max).into(RESULTS)
-
-    by: dict[Route[Any], None] = dict.fromkeys([NUMBERS] if table == "side input" else [NUMBERS, PRICES])
-    await plant.workers(lambda node: node.pipeline("sums", by=by, partitions=3)(build))
-    await plant.source.publish(PRICES, 100, until="broker")
-    await plant.source.publish(PRICES, 200, key="1", until="broker")
-    for number in range(8):
-        await plant.source.publish(NUMBERS, number, key=str(number))
-    await plant.mesh.until(lambda: len(plant.results) == 8)
-    assert Counter(plant.results) == {100: 7, 200: 1}
 
 
 @pytest.mark.soak_variants

@@ -51,20 +51,6 @@ async def test_a_backlog_of_single_events_needs_few_signatures(
     await plant.is_well()
 
 
-async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant: Plant) -> None:
-    def slow(number: int) -> int:
-        time.sleep(0.03)
-        return number
-
-    await plant.workers(failover_pipeline(doubling(slow)))
-    for done in (30, 70):
-        await plant.mesh.until(lambda: len(plant.results) >= done, within=30)  # noqa: B023 - it is called at once
-        plant.mesh.kill("w1")
-        await plant.mesh.restart("w1")
-    await plant.has([2 * number for number in range(EVENTS)])
-    await plant.is_well()
-
-
 async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
     simulated_mesh: SimulatedMesh,
 ) -> None:

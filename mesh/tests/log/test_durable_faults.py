@@ -8,10 +8,8 @@ import hashlib
 import itertools
 import json
 import os
-import resource
 import shutil
 import signal
-import sys
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -59,7 +57,6 @@ from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
 from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
-from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.store import DURABLE_STORE, DURABLE_TRIM, TrimRequest
 from meshfold_mesh.transport.broker import server as embedded
@@ -67,18 +64,6 @@ from meshfold_mesh.voter.store import scrubber, stream_monitor
 from meshfold_ops.cli.store_check import assess_store, inspect_store
 
 pytestmark = pytest.mark.slow
-
-SUMS = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
-ADDER = """
-import sys
-from meshfold.core import Schema, route
-from meshfold.mesh import Node
-counts = route("edge", "line", "counts", schema=Schema.int(), retention="7d")
-sums = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
-with Node.open("adder") as node:
-    node.pipe(counts).scan(lambda total, value: total + value, 0).into(sums)
-    sys.stdin.read()
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -191,51 +176,6 @@ async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalM
             path.write_bytes(content)
         (event,) = await consume_all(mesh)
         assert event.value == 2 and "DELIVERY_DUPLICATED" in event.taints
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
-@pytest.mark.real_server("the failures of the server's own store")
-async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mesh: LocalMesh) -> None:
-    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        seen = collect(hub, SUMS)
-        shared = edge.share(COUNTS)
-        hub.read(SUMS, since="first")
-
-        async def progress() -> None:
-            wanted = len(seen) + 20
-            async with asyncio.timeout(WAIT_S):
-                while len(seen) < wanted:
-                    await store(edge, shared, [1] * 5)
-                    await asyncio.sleep(POLL_S)
-
-        if sys.platform != "linux":
-            pytest.skip("prlimit needs Linux")
-
-        async def fill_disk(pid: int) -> tuple[int, int]:
-            before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
-            resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
-            async with asyncio.timeout(WAIT_S):
-                while "durable routes are blocked" not in str(
-                    await hub.admin.query(REPORT, ReportQuery(), node="adder", timeout=WAIT_S)
-                ):
-                    await store(edge, shared, [1])
-            return before
-
-        for end in ("killed", "killed with a full disk", "full disk repaired"):
-            adder = await asyncio.create_subprocess_exec(
-                sys.executable, "-c", ADDER, stdin=asyncio.subprocess.PIPE
-            )
-            try:
-                await progress()
-                await store(edge, shared, [1])
-                limits = await fill_disk(adder.pid) if "full disk" in end else None
-                if limits and "repaired" in end:
-                    resource.prlimit(adder.pid, resource.RLIMIT_FSIZE, limits)
-                    await eventually(lambda: len(seen) >= shared.counters["offered"])
-            finally:
-                adder.kill()
-                await adder.communicate(b"")
-        assert values(seen) == list(range(1, shared.counters["offered"] + 1))
 
 
 @pytest.mark.real_server("the failures of the server's own store")

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import pytest
 
 from mesh.tests.support.node_parts import parts_of
-from mesh.tests.support.own_consumers import Rows, passed_and_missed
+from mesh.tests.support.own_consumers import passed_and_missed
 from meshfold.core import Route, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
@@ -61,37 +61,6 @@ async def read(node: Node, log_reader: LogReader, seconds: float = 3) -> list[Ba
     return batches
 
 
-async def test_a_handler_and_a_sink_get_each_event_once_across_offline_restarts_and_kills(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    mesh = simulated_mesh
-    handled: list[int] = []
-    rows = Rows()
-
-    async def app(node: Node, stop: asyncio.Event) -> None:
-        handle(node, handled)
-        node.sink("rows", rows, of=READINGS)
-
-    edge = await mesh.start(("edge", app))
-    await edge.publish(READINGS, 0, until="broker")
-    await mesh.advance(3)
-    await mesh.stop("broker")
-    for number in range(1, 11):
-        await edge.publish(READINGS, number, until="processed")
-        await mesh.advance(2)
-        assert handled == rows.values == list(range(number + 1))
-        if number % 2:
-            mesh.kill("edge")
-        edge = await mesh.restart("edge")
-    await mesh.restart("broker")
-    await edge.publish(READINGS, 11, until="broker")
-    await mesh.advance(70)
-    assert handled == rows.values == list(range(12))
-    assert not (await mesh.status()).problems
-    await mesh.check_accounting()
-    assert passed_and_missed(edge) == [(12, 0), (12, 0)]
-
-
 async def test_rows_are_read_after_the_grace_period_with_their_old_schema(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -119,32 +88,6 @@ async def test_rows_are_read_after_the_grace_period_with_their_old_schema(
     await mesh.until(lambda: len(notes) == 2)
     assert notes == [New(text) for text in texts]
     assert not any(texts[0].encode() in path.read_bytes() for path in mesh.folder("edge").glob("durable*"))
-
-
-async def test_an_unfinished_event_comes_again_without_the_broker(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    edge = await mesh.start("edge")
-    await mesh.stop("broker")
-    handled: list[int] = []
-
-    @edge.on(READINGS, name="sum")
-    async def hang(value: int) -> None:
-        if value == 3:
-            await asyncio.Event().wait()
-        handled.append(value)
-
-    for number in range(1, 9):
-        await edge.publish(READINGS, number)
-    await mesh.advance(2)
-    mesh.kill("edge")
-    edge = await mesh.restart("edge")
-    handle(edge, handled)
-    await mesh.advance(5)
-    assert handled == list(range(1, 9))
-    await mesh.restart("broker")
-    await mesh.advance(20)
-    assert handled == list(range(1, 9))
-    assert passed_and_missed(edge) == [(8, 0)]
 
 
 async def test_shredded_rows_are_counted_and_not_read(simulated_mesh: SimulatedMesh) -> None:

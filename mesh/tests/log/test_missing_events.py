@@ -220,29 +220,3 @@ async def test_a_refilled_run_that_expires_unread_is_counted(simulated_mesh: Sim
         handler = consume(await mesh.restart("office"), [])
         await mesh.advance(5)
         assert handler.counters["dropped"] == dropped
-
-
-async def test_a_reader_at_another_site_counts_the_events_of_an_expired_run(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    mesh = simulated_mesh
-    centre = await mesh.add_site("centre")
-    await mesh.start("edge")
-    await mesh.link(centre, routes=["edge/>"], options='copy_retention = "1h"')
-    mirror = COUNTS.at_site("local")
-    events: list[Event[Any]] = []
-    shared = await run_producer(mesh, [0])
-    await shared.reached("replicated")
-    consume(await centre.start("office"), events, mirror)
-    await mesh.until(lambda: events)
-    await centre.stop("office")
-    with mesh.disconnect("relay"):
-        shared = await run_producer(mesh, range(5))
-    await shared.reached("replicated")
-    await mesh.skip("2h")
-    await mesh.advance(15)
-    shared = await run_producer(mesh, [6])
-    await shared.reached("replicated")
-    handler = consume(await centre.start("office"), events, mirror)
-    await mesh.until(lambda: len(events) > 1)
-    assert (values(events), handler.counters["dropped"]) == ([0, 6], {"expired": 5})

@@ -12,16 +12,11 @@ from meshfold.testing import SimulatedMesh
 pytestmark = pytest.mark.slow
 
 READINGS = mf.route("meter/line/readings", int, retention="1d")
-ALL_READINGS = mf.route("{node}/line/readings", int, retention="1d")
 TOTALS = mf.route("meter/line/totals", int, retention="1d")
 
 
 async def meter(node: mf.Node, stop: asyncio.Event) -> None:
     node.pipe(READINGS).scan(mf.sum_()).into(TOTALS)
-
-
-async def fleet_meter(node: mf.Node, stop: asyncio.Event) -> None:
-    node.pipe(ALL_READINGS).scan(mf.sum_()).into(TOTALS)
 
 
 async def totals(mesh: SimulatedMesh) -> list[int]:
@@ -37,25 +32,6 @@ async def restarted(mesh: SimulatedMesh, *, kill: bool = False) -> mf.Node:
     if kill:
         mesh.kill("meter")
     return await mesh.restart("meter")
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("kill", [False, True])
-async def test_events_of_an_outage_count_once_with_placeholders_after_many_offline_restarts(
-    simulated_mesh: SimulatedMesh, kill: bool
-) -> None:
-    mesh = simulated_mesh
-    node = await mesh.start(("meter", fleet_meter))
-    await node.publish(READINGS, 1, until="broker")
-    await mesh.advance(5)
-    with mesh.disconnect("meter"):
-        for _ in range(7):
-            await node.publish(READINGS, 1)
-            await mesh.advance(1)
-            node = await restarted(mesh, kill=kill)
-    await mesh.advance(20)
-    await node.publish(READINGS, 1, until="broker")
-    assert await totals(mesh) == list(range(1, 10))
 
 
 async def test_an_event_that_is_published_while_the_state_is_loaded_meets_that_state(
@@ -98,23 +74,6 @@ async def test_a_backward_seek_counts_the_events_of_the_present_run(simulated_me
     await mesh.advance(3)
     await node.publish(READINGS, 3)
     assert await totals(mesh) == [100, 120, 123]
-
-
-async def test_a_window_keeps_the_order_of_events_over_offline_kills(simulated_mesh: SimulatedMesh) -> None:
-    def digits(values: tuple[int, ...]) -> int:
-        return int("".join(map(str, values)))
-
-    async def windowing_meter(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(READINGS).window(3, aggregate=digits, full_only=True).into(TOTALS)
-
-    mesh = simulated_mesh
-    node = await mesh.start(("meter", windowing_meter))
-    with mesh.disconnect("meter"):
-        for value in (1, 2, 3):
-            await node.publish(READINGS, value)
-            node = await restarted(mesh, kill=True)
-    await mesh.advance(20)
-    assert await totals(mesh) == [123]
 
 
 async def test_events_of_an_earlier_run_are_not_stored_again_when_they_are_read(

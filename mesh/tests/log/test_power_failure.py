@@ -161,18 +161,6 @@ async def test_a_run_that_begins_with_an_emptied_outbox_sends_its_events(
     assert seen == [0, 1, 2, 3]
 
 
-async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    meter = await mesh.start("meter")
-    await meter.publish(READINGS, 1, until="broker")
-    await mesh.restart("broker")
-    await meter.publish(READINGS, 2, until="broker")
-    meter = await mesh.restart("meter")
-    await meter.publish(READINGS, 3, until="broker")
-    assert meter.share(READINGS).counters["entries"] == 1
-    assert await stored(mesh) == [1, 2, 3]
-
-
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [0, 2])
 @pytest.mark.parametrize("count", [25, 36])

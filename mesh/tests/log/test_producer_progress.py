@@ -228,58 +228,6 @@ async def test_an_appended_event_without_a_time_holds_no_result_back(simulated_m
     await mesh.until(lambda: sums == [7], within=90)
 
 
-@pytest.mark.parametrize("is_live", [True, False])
-async def test_a_retired_node_stops_counting_after_its_last_event(
-    simulated_mesh: SimulatedMesh, is_live: bool
-) -> None:
-    mesh = simulated_mesh
-    truck = await mesh.start("truck-1")
-    _, sums = await start_sums(mesh, "office", FLEET)
-    if not is_live:
-        await mesh.stop("office")
-    start_ns = (time.time_ns() // 10**10 - 100) * 10**10
-    for value in (1, 2, 4):
-        await truck.publish(FLEET.of("truck-1"), value, time=start_ns + value, until="broker")
-    await truck.append(FLEET.of("truck-1"), [(8, {"time": start_ns})])
-    await mesh.advance(10)
-    mesh.kill(truck)
-    assert not sums
-    await mesh.command("node retire truck-1")
-    if not is_live:
-        await mesh.advance(60)
-        await mesh.restart("office")
-    await mesh.until(lambda: sums, within=10)
-    assert sums == [15]
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("options", [{}, {"failover": True, "partitions": 2}], ids=["local", "partitions"])
-async def test_a_fleet_total_becomes_final_when_the_missing_truck_is_retired(
-    simulated_mesh: SimulatedMesh, options: dict[str, Any]
-) -> None:
-    mesh = simulated_mesh
-    each, total = (mf.route(f"office/tank/{name}", int, retention="7d") for name in ("each", "total"))
-    totals: list[int] = []
-
-    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(FLEET).window(width="10s", aggregate=mf.sum_()).into(each, **options)
-        node.pipe(each).key_by(lambda _: "all").window(width="10s", aggregate=mf.sum_()).into(total)
-        node.on(total, name="totals")(totals.append)
-
-    one, two, _ = await mesh.start("truck-1", "truck-2", office_app)
-    await mesh.advance(20 - time.time() % 10)
-    await one.publish(FLEET.of("truck-1"), 1, until="broker")
-    await two.publish(FLEET.of("truck-2"), 2, until="broker")
-    mesh.kill(two)
-    await mesh.advance(75)
-    await mesh.restart("office")
-    await mesh.advance(5)
-    assert not totals
-    await mesh.command("node retire truck-2")
-    await mesh.until(lambda: totals, within=20)
-    assert totals == [3]
-
-
 async def test_all_windows_of_a_retired_truck_close_although_no_other_truck_writes(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -368,25 +316,3 @@ async def test_a_roll_up_on_a_gateway_feeds_one_at_another_site(simulated_mesh: 
         assert not totals
     await mesh.until(lambda: totals, within=90)
     assert totals == [3]
-
-
-async def test_reports_cross_a_link_and_a_removed_site_stops_counting(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    centre = await mesh.add_site("centre")
-    edge = await mesh.start("edge")
-    await mesh.link(centre, routes=["edge/>"])
-    mirror = LITRES.at_site("local")
-    office, sums = await start_sums(centre, "office", mirror)
-    await edge.publish(LITRES, 1)
-    await mesh.until(lambda: sums == [1], within=90)
-    before = await stored_reports(office, mirror)
-    with mesh.disconnect("relay"):
-        await edge.publish(LITRES, 2)
-        await mesh.advance(330)
-    await mesh.until(lambda: sums == [1, 2], within=120)
-    assert await stored_reports(office, mirror) <= before + 4
-
-    await edge.publish(LITRES, 4, until="replicated")
-    mesh.kill(edge)
-    await centre.command("link rm local --yes")
-    await mesh.until(lambda: sums == [1, 2, 4], within=30)

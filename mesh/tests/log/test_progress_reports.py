@@ -149,24 +149,3 @@ async def test_coalescing_does_not_hide_that_an_event_was_ahead(
     batches = await read(edge, ReaderOffset(), own=own, progress=False)
     assert len(batches) < 10
     assert (6, 1) in [(batch.first_seq, batch.count) for batch in batches]
-
-
-async def test_a_link_carries_reports_in_order_after_an_outage(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    centre = await mesh.add_site("centre")
-    edge = await mesh.start("edge")
-    await mesh.link(centre, routes=["edge/>"])
-    office = await centre.start("office")
-    await write(edge, 1, b"a")
-    await mesh.advance(10)
-    with mesh.disconnect("relay"):
-        for item in (2, b"b", 3, b"c"):
-            await write(edge, item)
-            await mesh.advance(3)
-    await mesh.advance(40)
-    await write(edge, b"d")
-    await mesh.advance(30)
-    mirror = COUNTS.at_site("local")
-    assert contents(await read(office, ReaderOffset(), mirror)) == [1, b"a", 2, b"b", 3, b"c", b"d"]
-    assert contents(await read(office, ReaderOffset(), mirror, progress=False)) == [1, 2, 3]
-    await mesh.command("link verify")

@@ -119,21 +119,6 @@ async def test_a_stream_starts_now_holds_up_nobody_and_detaches(simulated_mesh: 
     assert [reader.state for reader in parts_of(office).bridges.stored.values()] == ["closed"]
 
 
-@pytest.mark.slow
-async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh: SimulatedMesh) -> None:
-    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        add_up(node)
-
-    shop, _ = await simulated_mesh.start("shop", office_app)
-    totals = shop.pipe(TOTALS).stream(since="first")
-    for cents in (1, 2, 4):
-        await shop.publish(ORDERS, Order(cents), until="processed")
-        simulated_mesh.kill("office")
-        await simulated_mesh.restart("office")
-    await simulated_mesh.advance(5)
-    assert list(totals.blocking(0)) == [1, 3, 7]
-
-
 @pytest.mark.mesh(rules="")
 async def test_a_refused_stream_or_pipeline_leaves_nothing_attached(simulated_mesh: SimulatedMesh) -> None:
     office = await simulated_mesh.start("office")

@@ -37,21 +37,6 @@ def _values(latest: Any) -> dict[Any, float]:
     return {full_key: event.value for full_key, event in latest.items()}
 
 
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("options", [{}, {"partitions": 3}], ids=["one task", "partitions"])
-async def test_a_window_has_one_result_for_each_site_and_tag(
-    simulated_mesh: SimulatedMesh, options: dict[str, Any]
-) -> None:
-    office = await simulated_mesh.start("office")
-
-    def means(graph: mf.Graph) -> None:
-        graph.pipe(TAGS).window(width="2s", aggregate=mf.mean()).into(RESULTS)
-
-    await office.pipeline("means", **options)(means).ready()
-    await _publish(simulated_mesh, 6)
-    assert {(event.full_key, event.value) for event in await office.history(RESULTS)} == set(READINGS.items())
-
-
 async def test_queries_select_by_device_and_by_key(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

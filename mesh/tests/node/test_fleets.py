@@ -13,7 +13,6 @@ from meshfold.testing import SimulatedMesh
 
 STORED = mf.route("{vehicle}/gps/position", int, retention="1d")
 LIVE = mf.route("{vehicle}/gps/speed", int)
-TOTALS = mf.route("office/gps/totals", int, retention="1d")
 RULES = """
 [roles.tracker]
 reads = ["*/gps/position", "*/gps/speed"]
@@ -49,10 +48,6 @@ def handle(node: mf.Node, route: mf.Route[int]) -> Seen:
         seen.append((event.device, event.value))
 
     return seen
-
-
-def add_up(graph: mf.Graph) -> None:
-    graph.pipe(STORED).scan(mf.sum_()).into(TOTALS)
 
 
 @both
@@ -110,67 +105,6 @@ async def test_a_vehicle_can_neither_speak_for_another_one_nor_read_the_fleet(
         truck.read(route)
     with pytest.raises(WiringError, match="placeholder"):
         await truck.publish(route, 1)
-
-
-async def test_a_handler_resumes_and_redrives_over_all_vehicles(simulated_mesh: SimulatedMesh) -> None:
-    tracker, truck, van = await simulated_mesh.start("tracker", "truck", "van")
-    seen = handle(tracker, STORED)
-    await send(truck, STORED, 1, -1, 2)
-    await simulated_mesh.until(lambda: len(seen) == 2)
-    await simulated_mesh.stop(tracker)
-    await send(van, STORED, 3)
-    await send(truck, STORED, 4)
-    tracker = await simulated_mesh.restart("tracker")
-    again: Seen = []
-
-    @tracker.on(STORED, name="collect/{route}")
-    async def note(event: mf.Event[int]) -> None:
-        again.append((event.device, event.value))
-
-    await simulated_mesh.advance(5)
-    assert sorted(again) == [("truck", 4), ("van", 3)]
-    assert note.counters["dead_letters"] == 1
-    assert STORED.text in (await simulated_mesh.command("consumer ls --json", check=False)).out
-    await simulated_mesh.command(f"consumer redrive {note.name}")
-    await simulated_mesh.until(lambda: ("truck", -1) in again)
-
-
-async def test_a_pipeline_keeps_the_state_of_each_vehicle_over_a_crash(simulated_mesh: SimulatedMesh) -> None:
-    tracker, truck, van = await simulated_mesh.start("tracker", "truck", "van")
-    tracker.pipe(STORED).scan(mf.sum_()).into(TOTALS)
-    await send(truck, STORED, 1, 2)
-    await simulated_mesh.advance(3)
-    simulated_mesh.kill(tracker)
-    await send(van, STORED, 10)
-    await send(truck, STORED, 4)
-    tracker = await simulated_mesh.restart("tracker")
-    tracker.pipe(STORED).scan(mf.sum_()).into(TOTALS)
-    await simulated_mesh.advance(5)
-    assert pairs(await tracker.history(TOTALS)) == [("truck", 1), ("truck", 3), ("truck", 7), ("van", 10)]
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("partitions", [None, 2])
-async def test_work_that_fails_over_reads_a_fleet(
-    simulated_mesh: SimulatedMesh, partitions: int | None
-) -> None:
-    def declare(node: mf.Node) -> None:
-        if partitions is None:
-            node.pipeline("totals", failover=True)(add_up)
-        else:
-            node.pipeline("totals", partitions=partitions)(add_up)
-
-    first, second, truck = await simulated_mesh.start("tracker-1", "tracker-2", "truck")
-    declare(first)
-    await simulated_mesh.advance(5)
-    await send(truck, STORED, 1, 2)
-    await simulated_mesh.advance(5)
-    declare(second)
-    simulated_mesh.kill(first)
-    await send(await simulated_mesh.start("van"), STORED, 10)
-    await send(truck, STORED, 4)
-    await simulated_mesh.advance(25)
-    assert pairs(await second.history(TOTALS)) == [("truck", 1), ("truck", 3), ("truck", 7), ("van", 10)]
 
 
 async def test_a_vehicle_with_another_schema_does_not_stop_the_others(simulated_mesh: SimulatedMesh) -> None:

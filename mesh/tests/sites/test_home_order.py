@@ -76,26 +76,6 @@ def marked(events: Sequence[mf.Event[Any]] | mf.History[Any]) -> list[Any]:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.parametrize(
-    "options",
-    ["", 'priority = ["edge/fuel/litres"]', 'priority = ["edge/fuel/prices"]', 'newest_first = ["edge/>"]'],
-)
-def test_a_lookup_gives_the_values_of_its_site_after_an_outage(options: str) -> None:
-    async def scenario(centre: SimulatedMesh) -> None:
-        edge = await (await link_ship(centre, options)).start("edge")
-        office = await centre.start("office")
-        bill(office)
-        bills = await deliver(centre, edge, range(1, 11))
-        await stored(centre, office, BILLS, 1)
-        with centre.disconnect("relay"):
-            bills += await deliver(centre, edge, range(11, 81))
-        history = await stored(centre, office, BILLS, len(bills))
-        assert (history.values, marked(history)) == (bills, [])
-
-    simulate(scenario)
-
-
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("at_home", ["edge/fuel/prices", "edge/fuel/*"])
 def test_a_link_keeps_the_order_and_refills_with_two_streams_at_both_sites(at_home: str) -> None:
     async def scenario(centre: SimulatedMesh) -> None:

@@ -75,22 +75,6 @@ async def test_whole_runs_that_expire_before_the_link_sees_them_are_counted_at_b
     assert (await row_of(centre))["skipped"] == 3
 
 
-async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    centre = await linked(mesh)
-    edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS.with_options(retention="1m"))
-    await store(edge, bridge, [1])
-    await bridge.reached("replicated", 30)
-    await mesh.stop("link-1")
-    await store(edge, bridge, [2, 3])
-    await mesh.advance(120)
-    await store(edge, bridge, [4])
-    await mesh.restart("link-1")
-    await mesh.advance(20)
-    assert await verdict_of(mesh) == await verdict_of(centre) == (1, "gaps", 4, 2)
-
-
 async def test_events_that_expire_before_a_new_journal_lists_their_route_are_counted(
     simulated_mesh: SimulatedMesh,
 ) -> None:

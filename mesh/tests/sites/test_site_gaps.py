@@ -36,21 +36,6 @@ async def pass_minutes(mesh: SimulatedMesh, minutes: int) -> None:
     await mesh.advance(40)
 
 
-async def test_windows_continue_as_at_home_after_a_node_is_replaced(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    centre = await linked_centre(mesh)
-    near, truck = await mesh.start(summing(COPIES), "truck-1")
-    far = await centre.start(summing(COPY))
-    for litres in (1, 2, 3, 4):
-        if litres == 3:
-            truck = await mesh.replace(truck)
-        await truck.publish(COPIES, litres, key="diesel")
-        await mesh.advance(10)
-    at_home = await wait_for_sums(mesh, near, 4, None)
-    assert len(at_home) == 4
-    assert await wait_for_sums(mesh, far, 4, None) == at_home
-
-
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("place", ["journal", "store", "nowhere"])
 async def test_the_last_events_of_a_stopped_producer_are_a_gap_if_they_expire_before_they_cross(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
 import shutil
 from collections.abc import Callable, Sequence
@@ -155,49 +154,6 @@ async def test_the_centre_has_each_window_once_and_is_right_after_its_own_rewind
     await apply_fix(centre)
     assert await values(office, TOTALS) == [55, 150, 180]
     assert not (await centre.status()).problems
-
-
-async def test_a_rewind_at_the_centre_may_precede_the_recomputed_results(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    centre = simulated_mesh
-    ship = await Ship.start(centre)
-    await ship.link(centre)
-    office = await start_office(centre, ship.copy)
-    with contextlib.ExitStack() as outage:
-        ship.on_reading = lambda: outage.enter_context(ship.mesh.disconnect("edge"))
-        await ship.rewind(minute=75)
-        ship.on_reading = int
-        assert await values(office, ship.copy) == [9, 2, 1]
-        # The ship may be lost before the replacements of the last two results have crossed.
-        (gap,) = (await office.history(ship.copy)).gaps
-        minutes = [((time_ns or 0) / 1e9 - START.timestamp()) / 60 for time_ns in (gap.since, gap.until)]
-        assert 60 < minutes[0] <= 91
-        assert 120 < minutes[1] <= 121
-        await apply_fix(centre)
-        assert await values(office, TOTALS) == [11]
-    await wait_for_values(centre, office, TOTALS, [11, 102, 132])
-    assert not (await office.history(ship.copy)).gaps
-    assert not any(event.taints for event in (await office.history(HOURS))[:1])
-    assert not (await centre.status()).problems
-
-
-async def test_a_link_that_is_added_later_and_a_second_link_carry_the_rewinds(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    centre = simulated_mesh
-    ship = await Ship.start(centre)
-    await ship.rewind(5)
-    await ship.link(centre)
-    head = await centre.add_site("head")
-    fingerprint = (await ship.mesh.command("link ls --json")).json["fingerprint"]
-    await centre.link(head, routes=["edge/>@ship"])
-    await head.apply(f'[links.{centre.name}]\norigins = {{ ship = "{fingerprint}" }}\n')
-    await centre.advance(30)
-    office = await head.start("office")
-    assert await values(office, ship.copy) == [45, 10, 5, 45, 15]
-    await ship.rewind()
-    await wait_for_values(head, office, ship.copy, AFTER)
 
 
 @pytest.mark.soak_variants

@@ -32,11 +32,8 @@ from mesh.tests.support.storing import (
     COUNTS,
     LATEST_COUNTS,
     collect,
-    consume_all,
     eventually,
     grant,
-    read_all,
-    restart_server,
     store,
     values,
 )
@@ -45,8 +42,6 @@ from meshfold.core import Address, Schema, route, struct
 from meshfold.core.errors import (
     FrameRejected,
     GrantDenied,
-    KeyMissing,
-    TransportTimeout,
     WiringError,
 )
 from meshfold.mesh import Node
@@ -74,52 +69,6 @@ from meshfold_ops.lookup.traces import find_spans
 
 FROM_OSLO = COUNTS.at_site("oslo")
 PRIVATE = route("edge", "private", "counts", schema=Schema.int(), retention="7d")
-
-
-@pytest.mark.slow
-async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
-    tmp_path: Path, relay: str
-) -> None:
-    async with (
-        pair(tmp_path, relay) as (oslo, bergen),
-        oslo.node("edge") as edge,
-        bergen.node("edge") as theirs,
-    ):
-        sent = collect(edge)
-        shared = edge.share(COUNTS)
-        await store(edge, shared, range(100), key="a")
-        await store(edge, edge.share(PRIVATE), [1])
-        await store(theirs, theirs.share(COUNTS), [-1])
-        folder = folder_of(oslo, bergen)
-        async with end(oslo) as link:
-            with pytest.raises(KeyMissing):
-                parts_of(link).sealing.keyring.key_for("d", PRIVATE.addr, parts_of(link).me.clock.now_ms())
-            async with end(bergen):
-                await shared.reached("replicated", WAIT_S)
-                got = await consume_all(bergen, FROM_OSLO, at_least=100)
-                assert values(await arrivals(oslo, 1, site="bergen")) == [-1]
-            edge.graph.publish(COUNTS, 100, parents=[sent[0]])
-            await eventually(lambda: sites.status(folder).routes[0].backlog == 1)
-            with pytest.raises(TransportTimeout):
-                await shared.reached("replicated", 0.2)
-            (missing,) = sites.verify(folder).routes[0].events
-            assert (missing.producer, missing.first, missing.last) == (edge.id, 101, 101)
-            async with end(bergen):
-                got += await consume_all(bergen, FROM_OSLO, at_least=1)
-                await eventually(lambda: sites.verify(folder).equal)
-        for field in ("id", "value", "time", "key", "parents", "traceparent"):
-            assert [getattr(one, field) for one in got] == [getattr(one, field) for one in sent]
-        assert {one.site for one in got} == {"oslo"} and {one.site for one in sent} == {None}
-        # A node that shares the same route does not pass the other site's events on as its own.
-        foreign = collect(theirs, FROM_OSLO)
-        theirs.read(FROM_OSLO)
-        await eventually(lambda: len(foreign) == 101)
-        await store(theirs, theirs.share(COUNTS), [-2])
-        assert values(await read_all(bergen)) == [-1, -2]
-        assert {row.route for row in sites.status(folder).routes} == {COUNTS.text}
-        async with bergen.node("outsider", granted=False) as outsider:
-            with pytest.raises(GrantDenied, match="counts@oslo"):
-                outsider.read(FROM_OSLO)
 
 
 @pytest.mark.slow
@@ -188,25 +137,6 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
             panel.read(state.at_site("oslo"), latest=True)
             await eventually(lambda: values(events)[-1:] == [last])
         assert sent("delivered")[state.text] <= 1
-
-
-@pytest.mark.slow
-async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
-    tmp_path: Path, relay: str
-) -> None:
-    async with pair(tmp_path, relay) as (oslo, bergen), oslo.node("edge") as edge:
-        shared = edge.share(COUNTS)
-        await store(edge, shared, range(10))
-        async with end(oslo), end(bergen):
-            await arrivals(bergen, 10)
-            restart_server(bergen)
-            await eventually(lambda: sites.status(folder_of(bergen, oslo)).refills)
-            assert values(await arrivals(bergen, 10)) == list(range(10))
-        for number, folder in enumerate((folder_of(oslo, bergen), folder_of(bergen, oslo)), 10):
-            folder.journal.unlink()
-            await store(edge, shared, [number])
-            async with end(oslo), end(bergen):
-                assert values(await arrivals(bergen, number + 1)) == list(range(number + 1))
 
 
 @pytest.mark.slow

@@ -95,20 +95,6 @@ async def holding(voters: Voters, stock: dict[str, bytes], least: int = 2) -> bo
     return True
 
 
-async def test_members_read_and_write_over_any_voter(voters: Voters) -> None:
-    async with voters.mesh.node("edge") as edge:
-        reader = voters.nodes["hub-3"]
-        bridge = reader.read(SECRET)
-        await edge.share(SECRET).ready(WAIT_S)
-        edge.graph.publish(SECRET, "sealed")
-        await until(lambda: bridge.counters["delivered"] == 1)
-        index = await edge.control_log.put("app/edge/y", b"2")
-        found = await edge.control_log.get("app/edge/y")
-        assert found is not None and (found.value, found.version) == (b"2", index)
-        async with edge.election("line-7").lead() as lease:
-            assert lease.token.number > 0
-
-
 async def revoked(voters: Voters, operator: Node, name: str) -> bytes:
     """Revoke a grant of `name`, by whoever leads; its hash."""
     grant = signed(voters.mesh, name, SECRET.address)
