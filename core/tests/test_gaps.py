@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.core import KeyState
+from meshfold.core import KeyState, increase
 from meshfold_native import (
+    STORE_PRODUCER,
     Gap,
     Report,
     accept_gaps,
@@ -91,6 +92,13 @@ class Consumer:
     def report(self, writer: str, at: int, report: Report, r: mf.Route[int] = IN) -> None:
         set_storage_time(self.graph, START + at * S)
         push_progress(self.graph, r, report.encode(), self._writer(writer).producer, r.addr.tag)
+        self._restart()
+
+    def unread(self, at: int, since: int | None) -> None:
+        """State from which time on a replay has yet to read the events of several writers."""
+        report = Report().unread(None if since is None else START + since * S, since is not None)
+        set_storage_time(self.graph, START + at * S)
+        push_progress(self.graph, IN, report.encode(), STORE_PRODUCER, IN.addr.tag)
         self._restart()
 
     def clock(self, writer: str, at: int, max_age: int | None = 0) -> None:
@@ -176,6 +184,98 @@ def test_a_value_of_an_unknown_writer_is_late_only_if_a_timer_has_fired_without_
         consumer.clock(writer, 60)
     assert consumer.results == [("shared", 1), ("shared", 3, "partial")]
     assert consumer.causes == ["late"]
+
+
+PERIODS: dict[str, Build] = {
+    "process": TIMERS["process"],
+    "debounce": TIMERS["debounce"],
+    "sample": lambda pipe: pipe.sample("10s"),
+    "coalesce_latest": lambda pipe: pipe.coalesce_latest("10s"),
+    "throttle": lambda pipe: pipe.throttle("10s"),
+}
+
+
+@pytest.mark.parametrize("stage", PERIODS)
+def test_a_value_of_an_unknown_writer_is_late_behind_key_by(stage: str) -> None:
+    consumer = Consumer(lambda pipe: PERIODS[stage](pipe.key_by(lambda _: "all")))
+    consumer.publish("a", 0, 1)
+    consumer.clock("a", 20)
+    consumer.publish("b", 30, 2, time=5, bounded=True)
+    for writer in "ab":
+        consumer.clock(writer, 60)
+    assert (consumer.results, consumer.causes) == ([("all", 1), ("all", 2, "partial")], ["late"])
+
+
+@pytest.mark.parametrize("stage", PERIODS)
+def test_a_value_is_late_if_its_clock_was_set_back_before_a_timer_that_has_fired(stage: str) -> None:
+    consumer = Consumer(PERIODS[stage])
+    consumer.publish("a", 0, 1)
+    consumer.clock("a", 20)
+    consumer.report("a", 21, Report().gap(Gap("clock_step", START + S, START + 21 * S)))
+    consumer.publish("a", 5, 2)
+    consumer.clock("a", 60)
+    assert [result[:3] for result in consumer.results] == [("a", 1), ("a", 2, "partial")]
+    assert consumer.causes == ["clock_step", "late"]
+
+
+@pytest.mark.parametrize("stage", ["coalesce_latest", "throttle"])
+def test_periods_are_shifted_if_one_has_ended_without_a_writer_that_returns(stage: str) -> None:
+    consumer = Consumer(PERIODS[stage])
+    consumer.publish("away", 0, 1)
+    consumer.clock("running", 9 * DAY)
+    for time in (5, 12, 16, 40):
+        consumer.publish("away", 10 * DAY, time, time=time, bounded=True)
+    consumer.clock("away", 10 * DAY)
+    assert [result[2:] for result in consumer.results[1:]] == [("partial",), ("partial",), ()]
+
+
+def increases(pipe: mf.Pipeline[Any, Any], **options: Any) -> mf.Pipeline[Any, Any]:
+    return pipe.window(width="10s", aggregate=increase(), **options).map(int)
+
+
+def test_a_meter_is_tainted_if_its_last_value_has_expired_without_a_writer_that_returns() -> None:
+    consumer = Consumer(lambda pipe: increases(pipe, expire="30s"))
+    consumer.publish("away", 0, 1)
+    consumer.clock("running", 9 * DAY)
+    for time in (15, 45, 55):
+        consumer.publish("away", 10 * DAY, time, time=time, bounded=True)
+    consumer.clock("away", 10 * DAY)
+    assert consumer.results[1:] == [("away", 0, "partial"), ("away", 30, "partial"), ("away", 10)]
+
+
+def test_a_meter_inherits_the_taint_of_the_value_before_its_window() -> None:
+    consumer = Consumer(lambda pipe: increases(increases(pipe)))
+    consumer.publish("a", 0, 1)
+    consumer.report("a", 2, lost(1, 1))
+    for at, value in ((15, 2), (25, 4), (35, 7)):
+        consumer.publish("a", at, value)
+    consumer.clock("a", 60)
+    assert consumer.results[2:] == [("a", 1, "partial"), ("a", 1)]
+
+
+@pytest.mark.parametrize(
+    "stage",
+    [
+        pytest.param(
+            lambda pipe: pipe.lookup_join(TABLE, mf.value[0], missing="wait", wait="1m"), id="lookup"
+        ),
+        pytest.param(lambda pipe: pipe.debounce("1s"), id="debounce"),
+    ],
+)
+def test_a_window_behind_another_stage_waits_for_the_writers_that_a_replay_has_yet_to_read(
+    stage: Build,
+) -> None:
+    consumer = Consumer(lambda pipe: sums(stage(pipe)))
+    consumer.publish("office", 0, key="shared", r=TABLE)
+    consumer.unread(0, since=0)
+    consumer.publish("a", 1, key="shared")
+    consumer.clock("a", 20)
+    consumer.publish("b", 30, key="shared", time=5, bounded=True)
+    for writer in "ab":
+        consumer.clock(writer, 60)
+    assert consumer.results == []
+    consumer.unread(60, since=None)
+    assert (consumer.results, consumer.causes) == ([("shared", 2)], [])
 
 
 @pytest.mark.parametrize("stage", TIMERS)

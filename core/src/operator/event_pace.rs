@@ -103,7 +103,8 @@ impl EventPace {
             self.end(&key, End::Forced, item.ingest, out);
         }
         let (is_new, ns) = (self.periods.get(&key).is_none(), self.ns);
-        let shifted_since = self.shifted_since(&key, time);
+        let is_late = is_new && self.watermarks.check_timers(&mut item, &arrival, out);
+        let shifted_since = self.shifted_since(&key, time, is_late);
         let period = &mut self.periods.touch(&key).state;
         if is_new || (self.kind == Kind::Debounce && time > period.first) {
             period.first = match self.kind {
@@ -165,16 +166,17 @@ impl EventPace {
     }
 
     /// Record the time of an item. Returns since when the periods of its key may be shifted, if they still are.
-    fn shifted_since(&mut self, key: &Key, time: i64) -> Option<i64> {
+    ///
+    /// * `is_late`: whether it belongs to a period that has ended
+    fn shifted_since(&mut self, key: &Key, time: i64, is_late: bool) -> Option<i64> {
         if !matches!(self.kind, Kind::Coalesce | Kind::Throttle) {
             return None;
         }
         let first = time.saturating_sub(self.ns - 1);
         let known = self.shifted.take(key).map(|entry| entry.state);
         let (since, last) = known.filter(|(_, last)| *last >= first).or_else(|| {
-            self.watermarks
-                .lasting_gap(key, first, time)
-                .map(|_| (time, time))
+            (is_late || self.watermarks.lasting_gap(key, first, time).is_some())
+                .then_some((time, time))
         })?;
         self.shifted.touch(key).state = (since, last.max(time));
         Some(since)
@@ -204,6 +206,9 @@ impl EventPace {
         let Some(period) = self.periods.take(key).map(|entry| entry.state) else {
             return;
         };
+        if end == End::Passed {
+            self.watermarks.record_timer(key, period.last);
+        }
         let Some(mut item) = period.item else {
             if period.lost != 0 {
                 self.owed.touch(key);

@@ -156,7 +156,7 @@ impl WithTime {
             item.origin.flags |= ORDERED;
         }
         if self.watermarks.clock.fires_early {
-            self.watermarks.check_timers(&mut item, time, out);
+            self.watermarks.check_timers(&mut item, &arrival, out);
         }
         self.watermarks.record_publication(&mut item, time, out);
         self.watermarks.advance(&arrival, out);

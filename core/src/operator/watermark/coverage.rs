@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::writers::Writer;
-use super::{NOTHING, UNKNOWN, Watermarks};
+use super::{Arrival, NOTHING, UNKNOWN, Watermarks};
 use crate::event::mix;
 use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope, TIMES};
 use crate::operator::gaps::Source;
@@ -32,12 +32,14 @@ impl Watermarks {
     }
 
     /// Record that a key is due, if that is only because the stage does not wait for one of its writers.
-    pub(super) fn record_given_up(&mut self, key: &Key, due: i64) {
+    pub(in crate::operator) fn record_given_up(&mut self, key: &Key, due: i64) {
         let may_return = |gap: &Gap| gap.is_open() || gap.cause == Cause::Retired;
-        if self.has_gap(key, |gap| may_return(gap) && gap.overlaps(due, due))
+        if !self.gaps.is_empty()
+            && self.has_gap(key, |gap| may_return(gap) && gap.overlaps(due, due))
             && let Some(entry) = self.keys.get_mut(key)
         {
-            (entry.state.given_up, self.state.has_given_up) = (Some(due), true);
+            entry.state.given_up = entry.state.given_up.max(Some(due));
+            self.state.has_given_up = true;
         }
     }
 
@@ -58,15 +60,29 @@ impl Watermarks {
         }
     }
 
-    /// Taint and report an item if a timer has fired without it, because its origin was not known to write the key.
+    /// Taint and report an item if a timer has fired without it, and return whether one has.
     ///
-    /// The watermark of the key has then gone back, so the callback cannot see that the item is late.
-    pub(in crate::operator) fn check_timers(&self, item: &mut Item, time: i64, out: &mut Out) {
-        let fired = self.keys.get(&item.key).and_then(|it| it.state.given_up);
-        if let Some(fired) = fired.filter(|due| time <= *due && time > self.of_key(&item.key)) {
-            self.lose_result(Cause::Late, &item.key, (time, fired), out);
+    /// Its origin was not waited for, or its clock was set back. An item that is merely out of order is left to the stage.
+    pub(in crate::operator) fn check_timers(
+        &self,
+        item: &mut Item,
+        arrival: &Arrival,
+        out: &mut Out,
+    ) -> bool {
+        let (key, time) = (&item.key, arrival.time);
+        let fired = self.keys.get(key).and_then(|it| it.state.given_up);
+        let Some(fired) = fired.filter(|due| time <= *due) else {
+            return false;
+        };
+        // The watermark of a shared key does not go back for a new origin.
+        let is_in_order =
+            time > self.of_key(key) || (arrival.origin != 0 && time > arrival.own_watermark);
+        let is_late = is_in_order || self.gap_taints(key, time, time) != 0;
+        if is_late {
+            self.lose_result(Cause::Late, key, (time, fired), out);
             item.mark(STATE_PARTIAL);
         }
+        is_late
     }
 
     fn has_gap(&self, key: &Key, which: impl Fn(&Gap) -> bool) -> bool {

@@ -332,9 +332,7 @@ impl Watermarks {
         self.has_ready = first.is_some();
         let (_, due, key) = self.waiting.take(&first?)?;
         self.keys.get_mut(&key)?.state.due = None;
-        if !self.gaps.is_empty() {
-            self.record_given_up(&key, due);
-        }
+        self.record_given_up(&key, due);
         Some((key, due))
     }
 

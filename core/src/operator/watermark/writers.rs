@@ -274,6 +274,12 @@ impl Watermarks {
         is_shared: bool,
         out: &mut Out,
     ) {
+        if self.stage != 0 && !self.clock.waits_for_unread && (is_shared || since.is_none()) {
+            // Its results do not name the unread writers, so a later window has to wait for them itself.
+            let has_own_time = self.clock.has_own_time();
+            let since = since.map(|since| if has_own_time { UNKNOWN } else { since });
+            self.tell(writer.1.origin(0), News::Unread { since, is_shared }, out);
+        }
         let Some(since) = since else {
             return self.remove_writer(writer);
         };

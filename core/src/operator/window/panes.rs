@@ -251,9 +251,12 @@ impl<S: Shape> Windowed<S> {
                 .as_ref()
                 .map(|known| known.until.saturating_add(grace));
             self.forget(number, i64::MAX);
-            if let Some(at) = forgotten_at.filter(|at| *at > self.watermarks.of_key(key)) {
-                self.set_timer(key, None);
-                return self.watermarks.schedule(key, at);
+            if let Some(at) = forgotten_at {
+                if at > self.watermarks.of_key(key) {
+                    self.set_timer(key, None);
+                    return self.watermarks.schedule(key, at);
+                }
+                self.watermarks.record_given_up(key, at);
             }
             self.timers.remove(&(timer, key.clone()));
             return self.keys.remove(key);
@@ -320,17 +323,19 @@ impl<S: Shape> Windowed<S> {
         }
     }
 
-    /// Return the taints of a window for the gaps in the items that it depends on.
+    /// Return the taints of a window for the gaps in the items that it depends on, and for the item before a meter.
     fn gap_taints(&self, key: &Key, open: &Open, pane: Pane) -> u64 {
         let mut first = pane.start.saturating_sub(self.shape.gap());
+        let mut taints = 0;
         if self.content.has_meters() {
+            taints = Self::before_taints(open, pane);
             first = first.min(
                 open.known
                     .as_ref()
                     .map_or(UNKNOWN, |known| known.before_time),
             );
         }
-        self.watermarks.gap_taints(key, first, pane.end)
+        taints | self.watermarks.gap_taints(key, first, pane.end)
     }
 
     /// Emit the final result of the first window of a key, if that ends at or before `until`. Returns whether it does.

@@ -9,7 +9,7 @@ use crate::operator::keyed::Key;
 use crate::operator::watermark::NOTHING;
 use crate::operator::window::content::Before;
 use crate::operator::{Item, Out};
-use crate::registry::STATE_PARTIAL;
+use crate::registry::{STATE_EARLY, STATE_PARTIAL};
 use crate::value::Value;
 
 /// What keys keep.
@@ -28,7 +28,8 @@ pub(in crate::operator::window) struct Memory {
 pub(super) struct Known {
     /// The last ns of the last window to which this applies.
     pub(super) until: i64,
-    /// An item of the key without a value, and with no taint but `STATE_PARTIAL`. Its parents are the last events of the key.
+    /// An item of the key without a value, whose parents are the last events of the key. It has only the taints that
+    /// empty windows and the next result of a meter inherit.
     pub(super) blank: Item,
     pub(super) before: Before,
     /// The time of the item that `before` is from.
@@ -94,6 +95,12 @@ impl<S: Shape> Windowed<S> {
         before
     }
 
+    /// Return the taints that say that the last numbers of a key before a window may be wrong.
+    pub(super) fn before_taints(open: &Open, pane: Pane) -> u64 {
+        let known = open.known.as_ref().filter(|known| pane.end <= known.until);
+        known.map_or(0, |known| known.blank.taints)
+    }
+
     /// Return what a key keeps after a final window with items, whose slices are still there.
     pub(super) fn known_after(
         &self,
@@ -110,10 +117,12 @@ impl<S: Shape> Windowed<S> {
             .known
             .as_ref()
             .map_or(i64::MIN, |known| known.before_time);
+        let mut before_taints = Self::before_taints(open, pane);
         let passed = (number, i64::MIN)..=(number, self.shape.needless(pane.end));
         for (_, slice) in self.slices.range(passed) {
             if let Some(summary) = &slice.summary {
                 before_time = summary.latest().time;
+                before_taints = summary.latest().taints & (STATE_EARLY | STATE_PARTIAL);
                 summary.carry(&mut before);
             }
         }
@@ -123,6 +132,9 @@ impl<S: Shape> Windowed<S> {
         // An incomplete input may be one that should not exist, and then neither should the empty windows after it.
         let is_limited = self.memory.expire.is_some() && !self.memory.is_default;
         blank.taints &= if is_limited { STATE_PARTIAL } else { 0 };
+        if self.content.has_meters() {
+            blank.taints |= before_taints;
+        }
         let until = (self.memory.expire).map_or(NOTHING, |ns| pane.end.saturating_add(ns));
         Some(Box::new(Known {
             until,
