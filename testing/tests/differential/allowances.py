@@ -141,7 +141,7 @@ def follows_store(stages: Sequence[Stage]) -> bool:
     does not sort cannot, because its results depend on when its timers fire between its values.
     """
     # After `key_by`, a key waits for all origins, and so for those writers.
-    first = next((stage for stage in stages if stage.kind not in ("map", "filter", "check")), None)
+    first = next((stage for stage in stages if stage.kind not in ("map", "filter", "check", "lookup")), None)
     return first is not None and first.kind == "buckets" and not first.out_of_orderness_s
 
 
@@ -149,8 +149,9 @@ def never_announced(plan: Plan) -> Iterator[Span]:
     """Yield the readings that were lost before their origin had stored anything, or anything of their key."""
     if plan.loss in ("retire", "replace", "restore"):
         yield from (gap for gap in gaps(plan) if gap.since_s == -inf)
-    # Without a device, only a stored reading says that a key belongs to a writer.
-    if plan.layout != "fleet":
+    # Without a device, only a stored reading says that a key belongs to a writer. That matters only if
+    # another writer, or the other input of a join, gives the key a result.
+    if plan.layout == "shared keys" or (plan.layout != "fleet" and len(plan.timed_sides) > 1):
         lost = _lost(plan)
         stored = set[tuple[int, str | None]]()
         for own in _readings(plan, VICTIM):
