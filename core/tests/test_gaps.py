@@ -352,6 +352,17 @@ def test_a_writer_that_returns_fills_its_gap_in_the_windows_that_are_still_open(
     assert (consumer.results, consumer.causes) == ([("all", 2)], ["offline"])
 
 
+def test_a_writer_that_returns_without_events_leaves_no_gap_in_a_later_stage() -> None:
+    consumer = Consumer(lambda pipe: totals(sums(pipe), "1m"))
+    consumer.publish("away", 0)
+    consumer.publish("running", 12 * DAY)
+    consumer.clock("away", 12 * DAY)
+    consumer.publish("running", 12 * DAY + 100, 2)
+    for writer in ("away", "running"):
+        consumer.clock(writer, 13 * DAY)
+    assert consumer.results[-1] == ("all", 2)
+
+
 def test_a_roll_up_is_tainted_where_a_whole_window_is_missing() -> None:
     consumer = Consumer(lambda pipe: sums(sums(pipe), "1m"))
     consumer.report("a", 0, lost(21, 22))

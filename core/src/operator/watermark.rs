@@ -440,7 +440,11 @@ impl Watermarks {
                     self.add_writer(&key, number, out);
                 }
             }
-            News::Ended => self.end_origin(port, origin),
+            News::Ended => {
+                // The earlier stage has reported what is missing, and may never name this writer again.
+                self.fill_own_gap(writer, Cause::Offline, out);
+                self.end_origin(port, origin);
+            }
             News::Expects(producer) => self.expect(port, origin, producer, out),
             News::Complete => self.complete(port, origin, epoch, out),
             News::Reset => self.reset_producer(writer, epoch, out),
