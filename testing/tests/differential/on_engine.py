@@ -466,6 +466,9 @@ class _Run:
         ]
         gaps = {(e.producer, gap.id): gap for _, e in entries if e.report for gap in report_gaps(e.report)}
         self._outcome.gaps[name] = [gap for gap in gaps.values() if not gap.is_filled]
+        for stored_ns, entry in entries:
+            if entry.report and any(gap.is_filled for gap in report_gaps(entry.report)):
+                self._outcome.filled[name] = stored_ns
         for stored_ns, entry in entries if name == PROMPT else ():
             for event in entry.events:
                 self._outcome.record_result(event, stored_ns)

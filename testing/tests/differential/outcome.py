@@ -54,6 +54,8 @@ class Outcome:
     stored: dict[str, list[mf.Event[Any]]] = field(default_factory=dict[str, list[mf.Event[Any]]])
     #: the same for its gaps
     gaps: dict[str, list[Gap]] = field(default_factory=dict[str, list[Gap]])
+    #: by consumer: when it has last stored the end of a gap, in ns
+    filled: dict[str, int] = field(default_factory=dict[str, int])
     #: the consumers that have reported late events
     late: set[str] = field(default_factory=set[str])
     #: the consumers that the test has rewound
@@ -165,8 +167,8 @@ class Outcome:
         stages = self._stages(name)
         events = self.stored[name]
         expected = self.expected(name)
-        gaps = affected(plan, stages, allowances.gaps(plan))
         chain = [consumer_name(number) for number in range(len(plan.consumers))]
+        gaps = affected(plan, stages, self._gaps(chain[: chain.index(name)] if name in chain else []))
         reporters = {PROMPT: [PROMPT], REPLAY: [REPLAY], COPY: [*chain[:-1], COPY]}.get(name, chain)
         is_reported = not self.late.isdisjoint(reporters)
         may_be_late = is_reported and (name != REPLAY or follows_store(stages))
@@ -215,6 +217,12 @@ class Outcome:
             if name == PROMPT
             else [],
         }
+
+    def _gaps(self, upstream: list[str]) -> Iterator[Span]:
+        """Behind a route, the gap of a long outage lasts until a checkpoint has stored its end."""
+        ends_s = [self._seconds(self.filled[name]) for name in upstream if name in self.filled]
+        for gap in allowances.gaps(self.plan):
+            yield gap._replace(until_s=max([gap.until_s, *ends_s])) if self.plan.loss == "overstay" else gap
 
     def timed(self) -> dict[Row, tuple[float, float]]:
         """Return when each result of `PROMPT` has appeared and was due, if it has such a time."""
