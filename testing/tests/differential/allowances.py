@@ -134,6 +134,14 @@ def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
                 yield Span(device, own.event_s, own.event_s)
 
 
+def unannounced_failures(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
+    """Yield those of them that are dead letters. They reach no stage that could report them as late."""
+    failed = {
+        Span(VICTIM, own.event_s, own.event_s) for own in _readings(plan, VICTIM) if own.value == INVALID
+    }
+    return (span for span in unannounced(plan, stages) if span in failed)
+
+
 def follows_store(stages: Sequence[Stage]) -> bool:
     """Return whether a replay takes the readings in the order of the store, like the first run.
 

@@ -21,6 +21,7 @@ from testing.tests.differential.allowances import (
     never_announced,
     refilled,
     unannounced,
+    unannounced_failures,
 )
 from testing.tests.differential.oracle import SECOND, Row, Stage, results
 from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS
@@ -171,8 +172,11 @@ class Outcome:
         gaps = affected(plan, stages, self._gaps(chain[: chain.index(name)] if name in chain else []))
         reporters = {PROMPT: [PROMPT], REPLAY: [REPLAY], COPY: [*chain[:-1], COPY]}.get(name, chain)
         is_reported = not self.late.isdisjoint(reporters)
-        may_be_late = is_reported and (name != REPLAY or follows_store(stages))
-        late = affected(plan, stages, unannounced(plan, stages)) if may_be_late else []
+        has_dead_letter = any(gap.cause == "dead_letter" for gap in self.gaps.get(name, ()))
+        late: list[Span] = []
+        if (is_reported or has_dead_letter) and (name != REPLAY or follows_store(stages)):
+            readings = unannounced if is_reported else unannounced_failures
+            late = affected(plan, stages, readings(plan, stages))
         late += gaps if is_reported and plan.loss == "step clock" else []
         # After its clock is set back, the other keys of a device are ahead, so `debounce` waits for nothing.
         has_debounce = any(stage.kind == "debounce" for stage in stages)
