@@ -169,6 +169,15 @@ class Event(Generic[_T_co]):
         It is unique for one producer on one route, and the same after a restart or a rewind.
         """
     @property
+    def window_start(self) -> int | None:
+        """For the result of a window of event time: its start, in ns. Otherwise None.
+
+        It is also None for a result that was sent or stored before format level 4.
+        """
+    @property
+    def window_end(self) -> int | None:
+        """For the result of such a window: its exclusive end in ns, which is `time + 1`. Otherwise None."""
+    @property
     def clock(self) -> str:
         """The clock domain of `time`."""
     @property
@@ -920,7 +929,7 @@ def attach_mailbox(
 def mailbox_of(graph: GraphBase, edge: int) -> MailboxBase | None: ...
 def credit_rows(graph: GraphBase) -> list[CreditRow]: ...
 def clear_recomputed(events: list[Event[Any]]) -> list[Event[Any]] | None: ...
-def pack_events(events: Sequence[Event[Any]]) -> bytes: ...
+def pack_events(events: Sequence[Event[Any]], level: int = 3) -> bytes: ...
 def unpack_events(r: Route[_T], data: bytes) -> list[Event[_T]]: ...
 def batch_events(
     r: Route[_T],

@@ -17,8 +17,8 @@ import pytest
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import events_of, opened
 from connectors.tests.support.real_peers import Database
-from mesh.tests.support.window_results import result, store
-from meshfold.connectors import Postgres, Sink, Tls
+from mesh.tests.support.window_results import hourly_result, result, store
+from meshfold.connectors import Postgres, Setup, Sink, Tls
 from meshfold.connectors.conformance import SinkConformance
 from meshfold.core import Graph, route, sum_
 from meshfold.core.errors import ConfigError, Rejected
@@ -119,6 +119,47 @@ async def test_a_result_has_one_row_and_no_older_update_replaces_it(peer: Table)
         assert await rows() == [(0, False), (13, False), (14, False), (21, True)]
     async with opened(sink, RESULTS) as offset:
         assert offset == b"4"
+
+
+def hour(number: int) -> datetime:
+    return datetime(1970, 1, 1, number, tzinfo=UTC)
+
+
+async def test_a_table_of_an_earlier_release_gets_the_bounds_of_windows_if_it_can(peer: Table) -> None:
+    async def rows() -> list[tuple[object, ...]]:
+        return await peer.query("SELECT value, window_start, window_end FROM numbers ORDER BY value")
+
+    await peer.start()
+    provisional = result(graph := Graph(), RESULTS, 1, 1.0)
+    async with opened(sink := peer.connector()(), RESULTS):
+        await sink.write([provisional], b"1")
+    await peer.query("ALTER TABLE numbers DROP window_start, DROP window_end")
+    await peer.query("CREATE USER writer")
+    await peer.query("GRANT ALL ON numbers, meshfold_offsets TO writer")
+
+    # Only its owner may change a table.
+    setup = Setup("tested", "tested", RESULTS)
+    writer = Postgres(peer.url.replace("plant@", "writer@"), table="numbers")
+    try:
+        await writer.open(setup)
+        await writer.write([hourly_result(RESULTS, 20)], b"2")
+        (warning,) = setup.problems.open()
+        assert warning.severity == "warning"
+        await peer.query(warning.fix.removeprefix("run: "))
+        await writer.write([hourly_result(RESULTS, 21)], b"3")
+        assert not setup.problems.open()
+    finally:
+        await writer.close()
+    assert await rows() == [(1, None, None), (20, None, None), (21, hour(21), hour(22))]
+
+    # A column that the owner has added as a workaround stays as it is.
+    await peer.query("ALTER TABLE numbers DROP window_start, DROP window_end")
+    await peer.query("ALTER TABLE numbers ADD window_start timestamptz GENERATED ALWAYS AS (time) STORED")
+    final = result(graph, RESULTS, 1, 2.0, final=True)
+    async with opened(sink, RESULTS):
+        await sink.write([final, *events_of(RESULTS, 3.0), hourly_result(RESULTS, 22)], b"4")
+    ends = [(2, hour(0) + timedelta(minutes=1)), (3, None), (20, None), (21, None), (22, hour(23))]
+    assert [(value, end) for value, _, end in await rows()] == ends
 
 
 async def test_a_row_from_partial_state_is_marked(peer: Table) -> None:

@@ -49,7 +49,8 @@ const HAS_RESULT: u64 = 65_536;
 const PROVISIONAL: u64 = 131_072;
 const HAS_TRACE_STATE: u64 = 262_144;
 const UNPROVEN: u64 = 524_288;
-const HAS_ALL: u64 = 1_048_575;
+const HAS_WINDOW: u64 = 1_048_576;
+const HAS_ALL: u64 = 2_097_151;
 /// The fields of `Extra` that come before the taints.
 const HAS_EXTRA: u64 = HAS_TAINTS - 1;
 
@@ -65,12 +66,15 @@ fn version_at(level: FormatLevel) -> u8 {
     newest.map_or(VERSION, |(version, _)| *version)
 }
 
-/// Return the level at which to encode a changed copy of a valid section, so that the copy has the same version.
+/// Return the level at which to encode a changed copy of a valid section, so that the copy has the same version and
+/// loses no field. That is the last level of this version.
 pub fn level_of(section: &[u8]) -> FormatLevel {
-    let own = VERSIONS
+    let next = VERSIONS
         .iter()
-        .find(|(version, _)| section.first() == Some(version));
-    own.map_or(FormatLevel::FIRST, |(_, since)| *since)
+        .find(|(version, _)| Some(version) > section.first());
+    next.map_or(FormatLevel::UNRESTRICTED, |(_, since)| {
+        FormatLevel(since.0 - 1)
+    })
 }
 
 /// Encode both sections. The events must have the same route, producer and incarnation, and consecutive numbers.
@@ -94,7 +98,7 @@ pub fn encode_meta(parts: &[impl Events], level: FormatLevel) -> Vec<u8> {
     let mut previous = Times::default();
     for part in parts {
         part.each(|event, _| {
-            encode_event(&mut meta, event, previous);
+            encode_event(&mut meta, event, previous, level);
             previous = Times::of(event);
         });
     }
@@ -109,6 +113,7 @@ pub fn edit_meta(meta: &[u8], mut edit: impl FnMut(&mut Event)) -> Result<Vec<u8
     out.extend_from_slice(&meta[..meta.len() - m.rest.len()]);
     let (mut read, mut written) = (Times::default(), Times::default());
     let mut extra = None;
+    let level = level_of(meta);
     for seq in numbers {
         let mut event = Event {
             seq,
@@ -119,7 +124,7 @@ pub fn edit_meta(meta: &[u8], mut edit: impl FnMut(&mut Event)) -> Result<Vec<u8
         decode_event(&mut m, &mut event, read)?;
         read = Times::of(&event);
         edit(&mut event);
-        encode_event(&mut out, &event, written);
+        encode_event(&mut out, &event, written, level);
         written = Times::of(&event);
         extra = event.extra;
     }
@@ -177,7 +182,7 @@ impl Times {
     }
 }
 
-fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
+fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times, level: FormatLevel) {
     if e.extra.is_none() && e.taints == 0 && !e.sampled {
         // Most events have no more fields.
         put(out, 0);
@@ -189,6 +194,7 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
     let trace = extra.trace.filter(|trace| *trace != e.usual_trace());
     let origin = (!extra.origin.is_default()).then(|| extra.origin.in_batch());
     let origin = origin.filter(|origin| !origin.is_default());
+    let window_start = e.window_start().filter(|_| level >= FormatLevel::WINDOWS);
     let bit = |bit: u64, is_present: bool| if is_present { bit } else { 0 };
     let has = bit(HAS_LOGICAL, extra.logical != 0)
         | bit(HAS_EPOCH, extra.epoch != 0)
@@ -209,7 +215,8 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
         | bit(HAS_RESULT, extra.result != 0)
         | bit(PROVISIONAL, extra.result != 0 && extra.is_provisional)
         | bit(HAS_TRACE_STATE, e.trace_state().is_some())
-        | bit(UNPROVEN, extra.is_unproven);
+        | bit(UNPROVEN, extra.is_unproven)
+        | bit(HAS_WINDOW, window_start.is_some());
     put(out, has);
     put(out, zigzag(e.time.wrapping_sub(previous.device)));
     put(out, zigzag(e.ingest.wrapping_sub(previous.ingest)));
@@ -232,6 +239,9 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
     }
     if let Some(state) = e.trace_state() {
         put_text(out, state);
+    }
+    if let Some(start) = window_start {
+        put(out, e.time.abs_diff(start));
     }
 }
 
@@ -492,6 +502,10 @@ fn decode_event(m: &mut Reader, e: &mut Event, previous: Times) -> Result<(), Ba
     }
     if has & UNPROVEN != 0 {
         e.extra_mut().is_unproven = true;
+    }
+    if has & HAS_WINDOW != 0 {
+        let start = e.time.checked_sub_unsigned(m.uint()?);
+        e.set_window_start(start.ok_or(BatchError("start of the window"))?);
     }
     Ok(())
 }

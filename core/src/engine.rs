@@ -119,6 +119,8 @@ pub struct Input {
     pub is_dated: bool,
     /// See `Extra::result`, with whether it is provisional.
     pub result: (u64, bool),
+    /// See `Event::window_start`.
+    pub window_start: Option<i64>,
     /// The time of the steady clock, ns.
     pub ingest: i64,
     /// The full key.

@@ -310,6 +310,23 @@ impl Event {
         self.context.as_ref()?.state.as_ref()
     }
 
+    /// The start of the window whose result this is, ns. The time of a result is the last ns of its window.
+    pub fn window_start(&self) -> Option<i64> {
+        let (start, end) = self.context.as_ref()?.window?;
+        (start <= self.time && end == self.time.saturating_add(1)).then_some(start)
+    }
+
+    /// The exclusive end of that window, ns. It is also known for a result whose format had no start.
+    pub fn window_end(&self) -> Option<i64> {
+        (self.result != 0 || self.window_start().is_some()).then(|| self.time.saturating_add(1))
+    }
+
+    /// Make it the result of the window from `start` up to and including its time.
+    pub fn set_window_start(&mut self, start: i64) {
+        let window = (start, self.time.saturating_add(1));
+        Arc::make_mut(self.extra_mut().context.get_or_insert_default()).window = Some(window);
+    }
+
     /// The default trace: that of the event at which the chain of causes began.
     pub fn usual_trace(&self) -> [u8; 16] {
         root_trace(&self.causality.unwrap_or_else(|| self.id()))

@@ -9,6 +9,8 @@ pub struct FormatLevel(pub u8);
 impl FormatLevel {
     /// The level that all supported releases read.
     pub const FIRST: Self = Self(3);
+    /// From this level on, a batch has the window of each result.
+    pub const WINDOWS: Self = Self(4);
     /// Allows every format. It is for bytes that stay in the process, and for graphs outside a mesh.
     pub const UNRESTRICTED: Self = Self(u8::MAX);
 }

@@ -10,7 +10,7 @@ use serde_json::Value as Config;
 use crate::event::EventId;
 use crate::gap::Cause;
 use crate::operator::Position;
-use crate::operator::flow::{Flow, Keying, Updates, may_drop, selects};
+use crate::operator::flow::{Flow, Keying, Updates, keeps_window, may_drop, selects};
 use crate::operator::gap_effect::GapEffect;
 use crate::operator::input_gaps::InputGaps;
 use crate::operator::progress_tracker::ProgressTracker;
@@ -121,6 +121,7 @@ pub(crate) struct Stage {
     /// Whether it takes progress to expire its keys, and passes it on itself as `flow` says.
     expires: bool,
     updates: Updates,
+    keeps_window: bool,
     may_drop: bool,
     /// By port.
     keying: Vec<Keying>,
@@ -454,6 +455,7 @@ impl Stage {
             flow,
             expires: expiry::applies(&stage.kind, &stage.with),
             updates: Updates::of(&stage.kind, &stage.with),
+            keeps_window: keeps_window(&stage.kind, &stage.with),
             may_drop: may_drop(&stage.kind, &stage.with),
             later: None,
             progress_tracker: None,
@@ -579,6 +581,9 @@ impl Stage {
                 return false;
             }
             item.result = 0;
+        }
+        if item.lineage.context.is_some() && !self.keeps_window {
+            item.lineage.leave_window();
         }
         self.flow.enter(item, out);
         true

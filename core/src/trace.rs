@@ -372,7 +372,8 @@ impl Tracer {
             event.sampled = self.failing.0 == event.id() || self.admit_input(event.ingest);
             let context = TraceContext {
                 span: event.sampled.then(|| self.new_span(&event.id())),
-                ..TraceContext::of_state(event.trace_state().cloned())
+                ..(event.context.as_deref())
+                    .map_or_else(TraceContext::default, TraceContext::in_batch)
             };
             event.extra_mut().context = context.held();
         }

@@ -44,6 +44,7 @@ prop_compose! {
         parents in prop::collection::vec((any::<[u8; 8]>(), 1u64..1000, 0u64..1000), 0..5), taints in any::<u64>(),
         payload in prop::option::of(prop::collection::vec(any::<u8>(), 0..40)), sampled in any::<bool>(),
         state in prop::option::of("[a-z=,]{1,20}"), origin in origin(), result in prop::option::of((1u64.., any::<bool>())),
+        width in prop::option::of(any::<u64>()),
     ) -> Event {
         let (result, is_provisional) = result.unwrap_or_default();
         let extra = Extra {
@@ -56,12 +57,16 @@ prop_compose! {
             }).collect::<Vec<_>>().into(),
             ..Extra::default()
         };
-        Event {
+        let mut event = Event {
             route: ROUTE, producer: PRODUCER, incarnation: LIFE, time, ingest, sampled, taints: normalize(taints),
             extra: extra.held(),
             payload: payload.map(Into::into),
             ..Event::default()
+        };
+        if let Some(width) = width {
+            event.set_window_start(time.saturating_sub_unsigned(width));
         }
+        event
     }
 }
 

@@ -50,6 +50,7 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
             "parents" => set_parents(&mut input, &value)?,
             // These are not public: only consumers pass them.
             "_result" => input.result = of(&name, &value)?,
+            "_window_start" => input.window_start = Some(of(&name, &value)?),
             "_parent_ranges" => set_parent_ranges(&mut input, &value)?,
             "_inherited" => add_inherited(&mut input, &value)?,
             "correlation" => input.correlation = Some(text(&name, &value)?),

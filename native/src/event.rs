@@ -180,6 +180,14 @@ impl Event {
         Some(self.inner.result).filter(|id| *id != 0)
     }
     #[getter]
+    fn window_start(&self) -> Option<i64> {
+        self.inner.window_start()
+    }
+    #[getter]
+    fn window_end(&self) -> Option<i64> {
+        self.inner.window_end()
+    }
+    #[getter]
     fn clock(&self) -> &str {
         self.inner.clock.as_deref().unwrap_or("system")
     }

@@ -39,8 +39,8 @@ pub(crate) fn invalid(py: Python<'_>) -> PyErr {
     error(py, "DecodeError", what, "", ("reason", "batch"))
 }
 
-fn append(out: &mut Vec<u8>, event: &Inner) {
-    let body = record::body(&Arc::new(event.clone()));
+fn append(out: &mut Vec<u8>, event: &Inner, level: FormatLevel) {
+    let body = record::body(&Arc::new(event.clone()), level);
     out.extend_from_slice(&(body.len() as u32).to_be_bytes());
     out.extend_from_slice(&body);
 }
@@ -66,12 +66,13 @@ pub(crate) fn clear_recomputed(events: &Bound<'_, PyList>) -> PyResult<Option<Ve
         .transpose()
 }
 
-/// Pack events.
+/// Pack events, without the fields that the format level lacks.
 #[pyfunction]
-pub(crate) fn pack_events(events: Vec<PyRef<'_, Event>>) -> Vec<u8> {
+#[pyo3(signature = (events, level = FormatLevel::FIRST.0))]
+pub(crate) fn pack_events(events: Vec<PyRef<'_, Event>>, level: u8) -> Vec<u8> {
     let mut out = Vec::new();
     for event in &events {
-        append(&mut out, &event.inner);
+        append(&mut out, &event.inner, FormatLevel(level));
     }
     out
 }

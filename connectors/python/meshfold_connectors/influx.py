@@ -49,7 +49,8 @@ class Influx:
     The point of a window result has the boolean field `provisional`, and each update overwrites it. The
     line protocol cannot delete: if an update has other tags or fewer fields, the earlier ones remain. The
     sink then counts it as `stale`, and `meshfold status` shows a warning. The boolean field `state_partial`
-    is true for an incomplete result.
+    is true for an incomplete result. The integer fields `window_start` and `window_end` have the bounds of
+    its window, in ns.
 
     The results of a rewind overwrite the points with the same tags and time. Other earlier points remain.
 

@@ -14,7 +14,7 @@ from meshfold_core.errors import Rejected
 from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
-from meshfold_core.model.results import ResultKey, is_partial, result_key
+from meshfold_core.model.results import ResultKey, bounds_of, is_partial, result_key
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_shape import Shape
 
@@ -69,6 +69,7 @@ class PointEncoder:
         while self._device_tag in tag_fields or f",{self._device_tag}=" in series:
             self._device_tag = f"event_{self._device_tag}"
         self._provisional_field = layout.free_name("provisional")
+        self._bound_fields = layout.bound_names()
         self._time_field = "time_"
         while self._time_field in layout.fields:
             self._time_field += "_"
@@ -111,20 +112,22 @@ class PointEncoder:
             escaped(self.renamed.get(name, name)): self._field(name, value) for name, value in values.items()
         }
         if fields:
-            self._add_flags(event, fields)
+            self._add_result_fields(event, fields)
         return Point(series, event.time, fields)
 
-    def _add_flags(self, event: Event[Any], fields: dict[str, str]) -> None:
+    def _add_result_fields(self, event: Event[Any], fields: dict[str, str]) -> None:
         flags = {} if event.result_id is None else {self._provisional_field: event.provisional}
         # A later update or a rewind has to overwrite the field.
         if flags or is_partial(event) or Taint.STATE_RECOMPUTED in event.taints:
             flags["state_partial"] = is_partial(event)
-        # As tags, they would give the final result a point of its own.
-        for flag, is_set in flags.items():
-            name = flag
+        added = {flag: "true" if is_set else "false" for flag, is_set in flags.items()}
+        added |= {self._bound_fields[bound]: f"{time_ns}i" for bound, time_ns in bounds_of(event).items()}
+        # As tags, they would give the final result, or each window, a series of its own.
+        for usual_name, text in added.items():
+            name = usual_name
             while name in fields or name in self._tag_fields:
                 name = f"event_{name}"
-            fields[name] = "true" if is_set else "false"
+            fields[name] = text
 
     def _field(self, name: str, value: object) -> str:
         if isinstance(value, float):

@@ -16,7 +16,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Topi
 
 from meshfold_connectors.decoder import MessageDecoder, text_or_bytes
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import partial_headers, payload_of
+from meshfold_connectors.messages import partial_headers, payload_of, window_headers
 from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Publication, Server, TopicFilter
@@ -343,7 +343,13 @@ class KafkaSink:
         errors: list[KafkaError | None] = []
         payloads = [payload_of(event, envelope=self._envelope) for event in events]
         headers = [
-            {"meshfold-id": event.id, **trace_headers(event), **partial_headers(event)} for event in events
+            {
+                "meshfold-id": event.id,
+                **trace_headers(event),
+                **partial_headers(event),
+                **window_headers(event),
+            }
+            for event in events
         ]
         await self._cluster.call(self._produce, producer, events, payloads, headers, errors)
         while await self._cluster.call(producer.flush, POLL_S):

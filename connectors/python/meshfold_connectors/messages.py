@@ -10,9 +10,17 @@ import msgspec
 
 from meshfold_core.errors import Rejected
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import is_partial
+from meshfold_core.model.results import bounds_of, is_partial
 
-__all__ = ("envelope_of", "has_placeholder", "json_of", "name_for", "partial_headers", "payload_of")
+__all__ = (
+    "envelope_of",
+    "has_placeholder",
+    "json_of",
+    "name_for",
+    "partial_headers",
+    "payload_of",
+    "window_headers",
+)
 
 _JSON_SCALARS: Final = ("float", "int", "bool")
 _PLACEHOLDER: Final = re.compile(r"\{(device|key)\}")
@@ -44,19 +52,26 @@ def json_of(event: Event[Any], *, envelope: bool) -> bytes:
 def envelope_of(event: Event[Any]) -> bytes:
     """Return a JSON object with the `id`, `device`, `key`, `time` in ns and `value` of an event.
 
-    That of an incomplete one also has `state_partial`.
+    That of a window's result also has `window_start` and `window_end` in ns, and that of an incomplete event
+    has `state_partial`.
     """
     schema = event.route.schema
     value: object = None
     if event.payload is not None:
         value = msgspec.json.decode(event.payload) if schema.kind == "json" else schema.plain(event.value)
     envelope = {"id": event.id, "device": event.device, "key": event.key, "time": event.time, "value": value}
+    envelope |= bounds_of(event)
     return msgspec.json.encode({**envelope, "state_partial": True} if is_partial(event) else envelope)
 
 
 def partial_headers(*events: Event[Any]) -> dict[str, str]:
     """Return the header of a message in which any event is incomplete."""
     return {"meshfold-state-partial": "true"} if any(map(is_partial, events)) else {}
+
+
+def window_headers(event: Event[Any]) -> dict[str, str]:
+    """Return the headers `meshfold-window-start` and `meshfold-window-end` of a result, in ns."""
+    return {f"meshfold-{name.replace('_', '-')}": str(time_ns) for name, time_ns in bounds_of(event).items()}
 
 
 def has_placeholder(template: str) -> bool:

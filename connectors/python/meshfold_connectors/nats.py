@@ -22,7 +22,7 @@ from nats.js.errors import APIError, NoStreamResponseError
 
 from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import name_for, partial_headers, payload_of
+from meshfold_connectors.messages import name_for, partial_headers, payload_of, window_headers
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Publication, Server, TopicFilter
@@ -370,7 +370,12 @@ class NatsSink:
         """
         subject = name_for(self._subject, event, " *>")
         message_id = f"{event.id}-{hashlib.sha256(subject.encode()).hexdigest()[:16]}"
-        headers = {"Nats-Msg-Id": message_id, **trace_headers(event), **partial_headers(event)}
+        headers = {
+            "Nats-Msg-Id": message_id,
+            **trace_headers(event),
+            **partial_headers(event),
+            **window_headers(event),
+        }
         return subject, payload_of(event, envelope=self._envelope), headers
 
     async def close(self) -> None:

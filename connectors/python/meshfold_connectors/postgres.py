@@ -21,7 +21,7 @@ from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import is_partial, last_updates
+from meshfold_core.model.results import bounds_of, has_window, is_partial, last_updates
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.schema.codec import finite
 
@@ -50,6 +50,7 @@ TRIAL_ROWS: Final = 32
 DELETE_ROWS: Final = 50_000
 #: The server ends a transaction of a sink that has stopped responding, because it holds a lock.
 IDLE_TIMEOUT: Final = "15s"
+_BOUNDS_PROBLEM: Final = "window columns"
 
 #: The time and the id of a row.
 _RowKey = tuple[datetime, str]
@@ -67,6 +68,10 @@ class Postgres:
     has one row: an update replaces the provisional row atomically, and only a rewind replaces a final row.
     The sink deletes the rows of the results that a rewind has superseded. With the first event that
     is tainted `STATE_PARTIAL`, it adds the boolean column `state_partial`.
+
+    The first result of a window also adds the columns `window_start` and `window_end`. If the sink cannot add
+    them, it writes the rows without them, and `meshfold status` shows a warning with the statement to run. It
+    leaves a column of such a name alone if that is generated, or does not hold times.
 
     If the table does not fit the route and the sink cannot migrate it, the sink waits, and `meshfold status`
     shows the statement to run. An event becomes a dead letter only if the database rejects its row in
@@ -134,6 +139,15 @@ class Postgres:
         self._connection = await self._connect(setup)
         await Table(self._offsets).migrate(self._connection, _OFFSET_COLUMNS, "into_table, sink, route")
         existing = await self._definition.column_names(self._connection)
+        taken = await self._definition.names_without_times(self._connection)
+        self._bound_columns = {
+            bound: name for bound, name in layout.bound_names().items() if name not in taken
+        }
+        self._may_add_bounds = True
+        self._problems = setup.problems
+        columns |= {name: "timestamptz" for name in self._bound_columns.values() if name in existing}
+        if existing.issuperset(self._bound_columns.values()):
+            setup.problems.clear(_BOUNDS_PROBLEM)
         await self._use_columns(columns, with_results=existing.issuperset(self._result_columns))
         if error := await self._trial_insert("[]"):
             raise self._table_error(error)
@@ -155,6 +169,22 @@ class Postgres:
         self._columns = columns
         self._has_results = with_results
         self._insert = self._statement(columns)
+
+    async def _use_bound_columns(self) -> None:
+        """Add the columns once for each connection. A table that cannot get them still gets its rows."""
+        columns = self._columns | dict.fromkeys(self._bound_columns.values(), "timestamptz")
+        if not self._may_add_bounds and columns.keys() - await self._definition.column_names(
+            self._connection
+        ):
+            return
+        self._may_add_bounds = False
+        try:
+            await self._use_columns(columns, with_results=self._has_results)
+        except ConfigError as error:
+            what = f"it writes results without the bounds of their windows: {error.what}"
+            self._problems.report(_BOUNDS_PROBLEM, what, severity="warning", fix=error.fix)
+        else:
+            self._problems.clear(_BOUNDS_PROBLEM)
 
     async def _connect(self, setup: Setup) -> Any:
         endpoint = self._endpoint
@@ -274,6 +304,8 @@ class Postgres:
         if self._partial_column not in self._columns and any(map(is_partial, events)):
             columns = self._columns | {self._partial_column: FLAG_COLUMN}
             await self._use_columns(columns, with_results=self._has_results)
+        if self._bound_columns.values() - self._columns.keys() and any(map(has_window, events)):
+            await self._use_bound_columns()
         try:
             if has_results:
                 self._last_row = await self._write_results(last_updates(events), offset)
@@ -390,7 +422,9 @@ class Postgres:
         times = {ns: _time_of(ns) for ns in {event.time for event in events}}
         has_partial = self._partial_column in self._columns
         rows: list[dict[str, Any]] = []
+        bound_columns = {bound: name for bound, name in self._bound_columns.items() if name in self._columns}
         for event in events:
+            bounds = bounds_of(event) if bound_columns else {}
             for place, row in enumerate(layout.table_rows(event)):
                 for name in () if is_plain else row:
                     row[name] = _plain(row[name])
@@ -404,6 +438,8 @@ class Postgres:
                     )
                 if has_partial:
                     row[self._partial_column] = is_partial(event)
+                for bound in bounds.keys() & bound_columns.keys():
+                    row[bound_columns[bound]] = _time_of(bounds[bound])
                 rows.append(row)
         return rows
 

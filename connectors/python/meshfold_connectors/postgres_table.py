@@ -36,6 +36,7 @@ _CATEGORIES: Final = {
 }
 _COLUMNS: Final = """
     SELECT attname AS name, format_type(atttypid, atttypmod) AS type, typcategory::text AS category,
+        attgenerated <> '' AS is_generated,
         attnotnull AND NOT atthasdef AND attidentity = ''
             AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND NOT tgisinternal) AS required
     FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
@@ -89,6 +90,11 @@ class Table:
     async def column_names(self, connection: Any) -> set[str]:
         """Return the names of the columns, which are none if the table does not exist."""
         return {column["name"] for column in await connection.fetch(_COLUMNS, self._name)}
+
+    async def names_without_times(self, connection: Any) -> set[str]:
+        """Return the names of the columns to which no time can be written."""
+        columns = await connection.fetch(_COLUMNS, self._name)
+        return {column["name"] for column in columns if column["is_generated"] or column["category"] != "D"}
 
     def unwritten_column(self, name: str) -> ConfigError:
         """Return the error for a NOT NULL column that the route has no field for."""

@@ -58,6 +58,7 @@ async def test_provisional_results_are_marked_and_streamed_on_request(api: ApiMe
         page = await client.read(f"routes/{totals.text}/{query}")
         assert [(event["value"], event["provisional"]) for event in page["events"]] == wanted
     assert page["events"][0]["result_id"] == str(2**63 + 2)
+    assert page["events"][0]["window_end"] == "1970-01-01T00:02:00.000000001Z"
     for options, values in (
         ({"since": "first"}, [11]),
         ({"since": "first", "provisional": "true"}, [10, 20, 11]),

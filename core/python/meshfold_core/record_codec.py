@@ -38,7 +38,7 @@ Encoding = Literal["msgpack", "json", "trimmed"]
 #: The oldest format level that this release can read. No published version has an earlier one.
 FIRST_LEVEL: Final = 3
 #: The newest format level that this release can read and write.
-NEWEST_LEVEL: Final[int] = 3
+NEWEST_LEVEL: Final[int] = 4
 
 #: Neither MessagePack nor UTF-8 ever starts with the byte 0xC1.
 _PREFIX: Final = b"\xc1L"

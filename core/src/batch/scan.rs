@@ -5,8 +5,8 @@
 use super::{
     BatchError, HAS_ALL, HAS_CAUSALITY, HAS_CLOCK, HAS_CORRELATION, HAS_EPOCH, HAS_GUARDS, HAS_KEY,
     HAS_LABELS, HAS_LOGICAL, HAS_OPERATOR, HAS_ORIGIN, HAS_PARENTS, HAS_QOS, HAS_REF, HAS_RESULT,
-    HAS_TAINTS, HAS_TRACE, HAS_TRACE_STATE, Reader, SAMPLED, Times, decode_event, payloads,
-    unzigzag,
+    HAS_TAINTS, HAS_TRACE, HAS_TRACE_STATE, HAS_WINDOW, Reader, SAMPLED, Times, decode_event,
+    payloads, unzigzag,
 };
 use crate::event::{Event, Tag};
 use crate::payload::Payload;
@@ -143,6 +143,9 @@ fn key_among_fields<'a>(
     }
     m.take(8 * present(HAS_RESULT) as usize)?;
     skip_texts(m, present(HAS_TRACE_STATE))?;
+    if has & HAS_WINDOW != 0 {
+        m.uint()?;
+    }
     Ok(key)
 }
 

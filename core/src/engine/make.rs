@@ -41,7 +41,7 @@ impl Engine {
         {
             origin.flags = BY_DEVICE;
         }
-        Arc::new(Event {
+        let mut event = Event {
             route: own.route,
             producer: own.producer,
             incarnation: own.incarnation,
@@ -75,7 +75,11 @@ impl Engine {
                 is_unproven: false,
             }
             .held(),
-        })
+        };
+        if let Some(start) = input.window_start {
+            event.set_window_start(start);
+        }
+        Arc::new(event)
     }
 
     /// Build the next event of a route from only a value and a time.

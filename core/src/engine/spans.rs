@@ -48,7 +48,7 @@ impl Engine {
     pub(super) fn derived_context(&self, item: &Item, sampled: bool) -> Option<Arc<TraceContext>> {
         let context = item.lineage.context.as_deref();
         if !sampled {
-            return TraceContext::of_state(context?.state.clone()).held();
+            return context?.in_batch().held();
         }
         let parent = item.link().map(|link| link.span);
         TraceContext {

@@ -249,6 +249,23 @@ pub(crate) fn may_drop(kind: &str, with: &Config) -> bool {
     }
 }
 
+/// Whether each result of a stage still describes the window of its input. One that combines several items does not.
+pub(crate) fn keeps_window(kind: &str, with: &Config) -> bool {
+    Updates::of(kind, with) != Updates::Never
+        || [
+            "connection",
+            "dedupe",
+            "distinct",
+            "filter",
+            "final_result",
+            "foreign",
+            "lookup_join",
+            "sort",
+            "take",
+        ]
+        .contains(&kind)
+}
+
 /// What a stage does with the results of a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Updates {

@@ -112,6 +112,18 @@ impl Lineage {
         }
     }
 
+    /// Forget the window whose result the item was.
+    #[cold]
+    pub(crate) fn leave_window(&mut self) {
+        if let Some(context) = self.context.take_if(|context| context.window.is_some()) {
+            self.context = TraceContext {
+                window: None,
+                ..Arc::unwrap_or_clone(context)
+            }
+            .held();
+        }
+    }
+
     /// Return the context to change it. Creates it if necessary.
     pub(crate) fn context_mut(&mut self) -> &mut TraceContext {
         Arc::make_mut(self.context.get_or_insert_default())

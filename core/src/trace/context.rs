@@ -1,4 +1,4 @@
-//! What an event or an item knows about its trace, besides the trace id and the sampling decision.
+//! What an event or an item knows about its trace, besides the trace id and the sampling decision, and its window.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ pub const ITEM_LINKS_MAX: usize = 32;
 /// Maximum length of a `tracestate`. W3C Trace Context asks to propagate at least this much.
 const STATE_BYTES_MAX: usize = 512;
 
-/// It exists only with a `tracestate` or a sampled cause. A batch contains only `state`.
+/// It exists only with a `tracestate`, a sampled cause or a window. A batch contains only `state` and `window`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceContext {
     /// The W3C `tracestate`.
@@ -40,12 +40,20 @@ impl TraceContext {
         }
     }
 
+    /// Return the part that a batch contains.
+    pub(crate) fn in_batch(&self) -> Self {
+        Self {
+            window: self.window,
+            ..Self::of_state(self.state.clone())
+        }
+    }
+
     /// Return the part that passes from an event to its items.
     #[cold]
     pub(crate) fn inherited(&self) -> Option<Arc<Self>> {
         Self {
             span: self.span,
-            ..Self::of_state(self.state.clone())
+            ..self.in_batch()
         }
         .held()
     }

@@ -79,8 +79,8 @@ impl Head {
 const MIRRORED: u32 = 1 << 31;
 
 /// Encode the body of an event.
-pub fn body(event: &Arc<Event>) -> Vec<u8> {
-    let (meta, payload) = batch::encode(std::slice::from_ref(event), FormatLevel::FIRST);
+pub fn body(event: &Arc<Event>, level: FormatLevel) -> Vec<u8> {
+    let (meta, payload) = batch::encode(std::slice::from_ref(event), level);
     let mut body = Vec::with_capacity(28 + meta.len() + payload.len());
     for tag in [event.route, event.producer, event.incarnation] {
         body.extend_from_slice(&tag);
@@ -100,7 +100,7 @@ pub fn encode(
     (index, token, place): (u64, u64, u32),
     (schema, version): ([u8; 8], u32),
 ) {
-    let body = body(event);
+    let body = body(event, FormatLevel::FIRST);
     let mut head = Vec::with_capacity(HEAD_BYTES);
     head.extend_from_slice(&MAGIC);
     head.extend_from_slice(&(body.len() as u32).to_be_bytes());

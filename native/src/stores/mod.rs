@@ -8,6 +8,7 @@ pub(crate) use keyspace::KeyspaceBase;
 pub(crate) use log::EventLogBase;
 pub(crate) use replay::{derive_all, restore};
 
+use meshfold_core::format_level::FormatLevel;
 use meshfold_stores::error::StoreError;
 use meshfold_stores::record;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use crate::event::Event;
 /// Encode an event as bytes that `restore` accepts.
 #[pyfunction]
 pub(crate) fn pack_event<'py>(py: Python<'py>, event: &Event) -> Bound<'py, PyBytes> {
-    PyBytes::new(py, &record::body(&Arc::new(event.inner.clone())))
+    let body = record::body(&Arc::new(event.inner.clone()), FormatLevel::FIRST);
+    PyBytes::new(py, &body)
 }
 
 /// Convert an error of a store to an exception of `meshfold.core.errors`.

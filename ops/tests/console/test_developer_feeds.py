@@ -15,12 +15,13 @@ import meshfold as mf
 from mesh.tests.support.failover import LEASE_S
 from mesh.tests.support.storing import READING
 from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.window_results import hourly_result
 from meshfold.core import Action, Graph
 from meshfold.security import Capability
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_ops.console.envelope import ALL_KEYS, LINES_MAX, SPANS_MAX, Envelope
-from meshfold_ops.console.event_rows import point_of
+from meshfold_ops.console.event_rows import point_of, rows_of
 from meshfold_ops.console.history_feed import ROWS_MAX
 from ops.tests.support.console_client import console, feed
 
@@ -50,6 +51,11 @@ def redrive(held: dict[str, Any], event: str | None = None) -> dict[str, Any]:
         "url": "api/actions/redrive",
         "params": {"of": json.dumps({"holder": held["holder"], "event": event})},
     }
+
+
+def test_the_row_of_a_result_has_the_bounds_of_its_window() -> None:
+    (row,) = rows_of([hourly_result(mf.route("hub/line/means", float), 1)])
+    assert row.bounds_ms == {"window_start": 3_600_000, "window_end": 7_200_000}
 
 
 def test_a_long_name_is_not_repeated_for_each_number_below_it() -> None:

@@ -148,6 +148,12 @@ class Event(msgspec.Struct):
         Annotated[str, Meta(description="The same for all updates of one result of a window.")] | UnsetType
     ) = UNSET
     labels: list[str] | UnsetType = UNSET
+    window_start: Annotated[_TimeText, Meta(description="The start of a result's window.")] | UnsetType = (
+        UNSET
+    )
+    window_end: Annotated[_TimeText, Meta(description="The exclusive end of that window.")] | UnsetType = (
+        UNSET
+    )
 
 
 class Gap(msgspec.Struct):

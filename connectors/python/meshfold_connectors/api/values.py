@@ -14,6 +14,7 @@ from meshfold_core.durations import instant_ns
 from meshfold_core.errors import DecodeError, EncodeError, WiringError
 from meshfold_core.history.gap import time_text
 from meshfold_core.model.event import Event
+from meshfold_core.model.results import bounds_of
 from meshfold_core.schema import Schema
 
 __all__ = ("event_message", "from_json", "json_schema", "or_none", "or_unset", "time_ns", "to_json")
@@ -102,4 +103,5 @@ def event_message(event: Event[Any]) -> messages.Event:
         or_unset(event.device),
         UNSET if event.result_id is None else str(event.result_id),
         event.labels or UNSET,
+        **{name: time_text(time_ns) for name, time_ns in bounds_of(event).items()},
     )

@@ -100,9 +100,9 @@ class History(Generic[T]):
         A value that is not a record goes in the column `value`. Dates and times get their Arrow types, and a
         time without a zone is treated as UTC. Decimals are rounded to 18 places. A field that can hold
         several types becomes a JSON string. If a record has its own `time` field, the event's timestamp goes
-        in `event_time`. The results of windows also have the column `provisional`. All derived events have
-        `state_partial`, which is true for those that are tainted as incomplete. A tensor becomes nested
-        lists, in which a complex number is a pair.
+        in `event_time`. The results of windows also have the columns `provisional`, `window_start` and
+        `window_end`. All derived events have `state_partial`, which is true for those that are tainted as
+        incomplete. A tensor becomes nested lists, in which a complex number is a pair.
 
         :raises SchemaMismatch: if pyarrow is not installed
         :raises DecodeError: if a value does not fit its column,

@@ -2,8 +2,8 @@
 
 The columns are `time`, `device`, `key`, and one for each field of a record. A value that is not a record goes
 in the column `value`. Fields keep their names, so if a record has its own `time`, the event's timestamp goes
-in `event_time`. The results of windows also have the column `provisional`, and all derived events have
-`state_partial`.
+in `event_time`. The results of windows also have the columns `provisional`, `window_start` and `window_end`,
+and all derived events have `state_partial`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 
 from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import is_partial
+from meshfold_core.model.results import BOUNDS, has_window, is_partial
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_core.schema.json_shape import Shape, alternatives
@@ -66,13 +66,13 @@ def record_fields(members: Sequence[Shape], root: Shape) -> dict[str, Shape]:
 
 
 def _is_derived(event: Event[Any]) -> bool:
-    return event.operator is not None or bool(event.parents) or is_partial(event)
+    return event.operator is not None or bool(event.parents) or is_partial(event) or has_window(event)
 
 
 def sample_of(events: Sequence[Event[Any]]) -> Event[Any] | None:
     """Return the sample for a `Layout` of these events: the first one that needs the most columns."""
     results = (event for event in events if event.result_id is not None)
-    return next(chain(results, filter(_is_derived, events), events), None)
+    return next(chain(results, filter(has_window, events), filter(_is_derived, events), events), None)
 
 
 class Layout:
@@ -105,6 +105,8 @@ class Layout:
         is_result = sample is not None and _is_derived(sample)
         #: the next one, or None if the events are not derived from others
         self.state_partial = self.free_name("state_partial") if is_result else None
+        #: the next ones, by their names in `BOUNDS`. Empty if the events are not the results of windows
+        self.bounds = self.bound_names() if sample is not None and has_window(sample) else {}
         #: the last column of a file
         self.id = self.free_name("id")
 
@@ -113,6 +115,10 @@ class Layout:
         while name in self.fields:
             name = f"event_{name}"
         return name
+
+    def bound_names(self) -> dict[str, str]:
+        """Return the name of the column for each of the `BOUNDS`."""
+        return {bound: self.free_name(bound) for bound in BOUNDS}
 
     def missing_column(self, events: Sequence[Event[Any]]) -> str | None:
         """Return a column that would be true for one of these events, and that the sample did not need."""

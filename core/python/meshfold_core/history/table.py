@@ -18,7 +18,7 @@ import msgspec
 from meshfold_core.errors import DecodeError
 from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import is_partial
+from meshfold_core.model.results import bounds_of, is_partial
 from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_core.schema.json_shape import Shape
 
@@ -54,6 +54,7 @@ def _decimal(text: str) -> decimal.Decimal:
     return decimal.Decimal(text).quantize(decimal.Decimal(1).scaleb(-DECIMAL_PLACES), context=context)
 
 
+_TIME: Final = pa.timestamp("ns", "UTC")
 _JSON_TEXT: Final = _Column(pa.string(), partial(json.dumps, ensure_ascii=False))
 _PLAIN: Final = {
     "integer": _Column(pa.int64()),
@@ -142,7 +143,7 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
         event for event, count in zip(events, row_counts(layout, events), strict=True) for _ in range(count)
     ]
     columns = {
-        layout.time: pa.array([event.time for event in of_rows], pa.timestamp("ns", "UTC")),
+        layout.time: pa.array([event.time for event in of_rows], _TIME),
         layout.device: pa.array([event.device for event in of_rows], pa.string()),
         layout.key: pa.array([event.key for event in of_rows], pa.string()),
     }
@@ -152,6 +153,8 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
         columns[layout.provisional] = pa.array([event.provisional for event in of_rows], pa.bool_())
     if layout.state_partial is not None:
         columns[layout.state_partial] = pa.array(list(map(is_partial, of_rows)), pa.bool_())
+    for bound, name in layout.bounds.items():
+        columns[name] = pa.array([bounds_of(event).get(bound) for event in of_rows], _TIME)
     return pa.table(columns)
 
 

@@ -12,7 +12,7 @@ from typing import IO, Any, Final
 from meshfold_core.history.gap import Gap, time_text
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import is_partial
+from meshfold_core.model.results import bounds_of, is_partial
 from meshfold_core.schema.codec import finite
 
 __all__ = ("CsvFile", "JsonLinesFile")
@@ -30,6 +30,9 @@ def _rows(layout: Layout, events: Sequence[Event[Any]]) -> Iterator[dict[str, An
         tail: dict[str, Any] = {} if layout.provisional is None else {layout.provisional: event.provisional}
         if layout.state_partial is not None:
             tail[layout.state_partial] = is_partial(event)
+        for bound, name in layout.bounds.items():
+            time_ns = bounds_of(event).get(bound)
+            tail[name] = None if time_ns is None else time_text(time_ns)
         tail[layout.id] = event.id
         for row in layout.table_rows(event):
             yield head | {name: finite(row.get(name)) for name in layout.fields} | tail
@@ -66,6 +69,7 @@ class CsvFile:
             *layout.fields,
             layout.provisional,
             layout.state_partial,
+            *layout.bounds.values(),
             layout.id,
         )
         self._put([[_cell(name) for name in names if name is not None]])

@@ -19,6 +19,7 @@ from meshfold_core.history.layout import Layout, sample_of
 from meshfold_core.history.text_files import CsvFile, JsonLinesFile
 from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
+from meshfold_core.model.results import has_window
 from meshfold_core.model.route import Route
 
 __all__ = ("HistoryWriter", "write_events")
@@ -88,6 +89,7 @@ class HistoryWriter:
         self._rows: RowFile | None = None
         self._is_finished = False
         self._without_payload = 0
+        self._without_bounds = 0
         with self._writing():
             descriptor, self._temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
         self._file = os.fdopen(descriptor, "wb")
@@ -110,6 +112,8 @@ class HistoryWriter:
                 fix="export the readings and the results as separate ranges of time, or use `History.save`",
                 item=str(self._path),
             )
+        if not self._layout.bounds:
+            self._without_bounds += sum(map(has_window, events))
         if self._rows is None:
             self._rows = self._format(self._file, self._layout)
         return self._rows
@@ -142,6 +146,13 @@ class HistoryWriter:
                 "%s has only the metadata of %d lazy events; open their payloads with `graph.payloads.open`",
                 self._path,
                 self._without_payload,
+            )
+        if self._without_bounds:
+            _log.warning(
+                "%s lacks the windows of %d results, because its first events have none;"
+                " export the results as a separate range of time",
+                self._path,
+                self._without_bounds,
             )
 
     def __enter__(self) -> Self:

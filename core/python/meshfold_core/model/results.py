@@ -7,17 +7,39 @@ All updates of a result have the same route, device, time and `result_id`. Their
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 
-__all__ = ("ResultKey", "is_earlier_window", "is_partial", "last_updates", "result_key")
+__all__ = (
+    "BOUNDS",
+    "ResultKey",
+    "bounds_of",
+    "has_window",
+    "is_earlier_window",
+    "is_partial",
+    "last_updates",
+    "result_key",
+)
 
 T = TypeVar("T")
 
 #: The tag of the route, the device and the `result_id`.
 ResultKey: TypeAlias = tuple[bytes, str | None, int | None]
+#: The names under which sinks and exports show the start and the exclusive end of a result's window.
+BOUNDS: Final = ("window_start", "window_end")
+
+
+def has_window(event: Event[Any]) -> bool:
+    """Return whether an event is the result of a window of event time."""
+    return event.window_end is not None
+
+
+def bounds_of(event: Event[Any]) -> dict[str, int]:
+    """Return those of the `BOUNDS` that an event has, in ns."""
+    times = zip(BOUNDS, (event.window_start, event.window_end), strict=True)
+    return {name: time_ns for name, time_ns in times if time_ns is not None}
 
 
 def is_partial(event: Event[Any]) -> bool:

@@ -207,9 +207,7 @@ impl Summary {
         before: &Before,
     ) -> Result<Item, Fault> {
         let mut item = self.causes.latest;
-        if item.lineage.sampled {
-            item.lineage.context_mut().window = Some((bounds.0, bounds.1.saturating_add(1)));
-        }
+        item.lineage.context_mut().window = Some((bounds.0, bounds.1.saturating_add(1)));
         Ok(item.with(content.result(self.partials, bounds, before)?))
     }
 }

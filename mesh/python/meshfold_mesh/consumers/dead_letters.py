@@ -28,7 +28,7 @@ from meshfold_core.model.ids import event_id, parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.operators.state_changes import Increment
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import FIRST_LEVEL, Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
 from meshfold_mesh.consumers.producer_shares import ProducerShares
@@ -112,6 +112,7 @@ class DeadLetters:
         its payload
     :param rewind_ns: when the rewind of this run began, or 0. A rewind gets 50% more room, because earlier
         dead letters stay until it reaches their events
+    :param format_level: returns the level at which to store an event
     """
 
     def __init__(
@@ -123,7 +124,9 @@ class DeadLetters:
         shares: ProducerShares | None = None,
         *,
         rewind_ns: int = 0,
+        format_level: Callable[[], int] = lambda: FIRST_LEVEL,
     ) -> None:
+        self._format_level = format_level
         self._shares = shares or ProducerShares(limit_bytes)
         self._routes = RouteFinder(routes)
         self._bytes_max = DEAD_BYTES_MAX if limit_bytes is None else min(DEAD_BYTES_MAX, limit_bytes // 4)
@@ -275,7 +278,7 @@ class DeadLetters:
         producer = self._shares.party_of(event.producer, event.route.addr) if is_invalid else ""
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
         self.on_event(event, attempts)
-        packed = pack_events([event if self._keeps_payload(event) else redact(event)])
+        packed = pack_events([event if self._keeps_payload(event) else redact(event)], self._format_level())
         schema = hashlib.sha256(description).digest()[:8]
         self._retain(
             msgspec.structs.replace(

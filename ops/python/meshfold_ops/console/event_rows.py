@@ -11,6 +11,7 @@ import msgspec
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import key_path
+from meshfold_core.model.results import bounds_of
 from meshfold_mesh.protocol.call import Record
 
 __all__ = ("FIELDS_MAX", "EventRow", "Point", "point_of", "rows_of")
@@ -40,6 +41,8 @@ class EventRow(Record, frozen=True):
     more_fields: int
     taints: list[str]
     provisional: bool
+    #: `window_start` and `window_end`, if it is the result of a window
+    bounds_ms: dict[str, float]
     #: the `data:` URL of a picture of its tensor
     picture: str | None = None
 
@@ -72,6 +75,7 @@ def _row(event: Event[Any], *, pictured: bool) -> EventRow:
         more_fields=max(0, len(fields) - FIELDS_MAX),
         taints=event.taints,
         provisional=event.provisional,
+        bounds_ms={name: time_ns / 10**6 for name, time_ns in bounds_of(event).items()},
         picture=_picture(event) if pictured and event.route.schema.kind == "tensor" else None,
     )
 

@@ -151,6 +151,7 @@ class Outputs:
                     "key": event.key,
                     "time": event.time,
                     "taints": event.taints,
+                    "_window_start": event.window_start,
                 }
                 if event.result_id is not None:
                     envelope["_result"] = event.result_id, event.provisional

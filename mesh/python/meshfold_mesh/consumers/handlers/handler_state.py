@@ -126,7 +126,14 @@ class HandlerState:
             self.head = HandlerHeader.of(name, saved)
             self.offset = SavedOffset(saved)
             shares = producer_shares(context, name, checkpoints)
-            self.dead = DeadLetters([route], saved, checkpoints.limit_bytes, context.me.clock.now_ms, shares)
+            self.dead = DeadLetters(
+                [route],
+                saved,
+                checkpoints.limit_bytes,
+                context.me.clock.now_ms,
+                shares,
+                format_level=lambda: context.me.format_level,
+            )
             self.commands = AppliedCommands.of(saved)
         except msgspec.MsgspecError as error:
             raise StoreDamaged(

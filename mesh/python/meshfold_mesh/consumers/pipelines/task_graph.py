@@ -47,6 +47,7 @@ from meshfold_native import (
     Gap,
     declare,
     event_gap,
+    format_level_of,
     guard_batch,
     known_routes,
     published,
@@ -134,6 +135,7 @@ class TaskGraph:
             lambda: clock.now()[0] // 1_000_000,
             shares,
             rewind_ns=0 if rewind is None else rewind.began_ns,
+            format_level=lambda: format_level_of(graph),
         )
         #: bytes for the outputs of one step. A commit is due when they are used,
         #: so it has at most twice as many

@@ -7,6 +7,18 @@ const COLUMNS_MAX = 24;
 const NUMBER = /^(-?\d+(\.\d+)?(e[-+]?\d+)?|null)$/;
 const picture = (event) => event.picture && html`<img class="tensor" src=${event.picture} alt="A picture of the value" />`;
 const textOf = (event, field) => event.cells.find(([name]) => name === field)?.[1];
+const timeCell = (ms) => (ms === undefined ? "–" : html`<span title=${new Date(ms)}>${moment(ms)}</span>`);
+// The end of a window stands for the time of its result, which is 1 ns earlier.
+const WINDOW_COLUMNS = [
+  ["Window start", (event) => timeCell(event.bounds_ms.window_start), "time"],
+  ["Window end", (event) => timeCell(event.bounds_ms.window_end), "time"],
+];
+
+function timeColumns(events) {
+  const results = events.filter((event) => "window_end" in event.bounds_ms).length;
+  const time = ["Time", (event) => timeCell(event.time_ms), "time"];
+  return results === 0 ? [time] : results === events.length ? WINDOW_COLUMNS : [time, ...WINDOW_COLUMNS];
+}
 
 function fieldColumn(field, events) {
   const isNumber = events.every((event) => NUMBER.test(textOf(event, field) ?? "null"));
@@ -22,7 +34,7 @@ export function EventTable({ events, empty, first }) {
   const hidden = (event) => event.more_fields + event.cells.filter(([name]) => !fields.includes(name)).length;
   const remarks = (event) => [...(event.provisional ? ["provisional"] : []), ...event.taints, ...(hidden(event) ? [plural(hidden(event), "more field")] : [])].map((text) => badge(text));
   const columns = [
-    ["Time", (event) => html`<span title=${new Date(event.time_ms)}>${moment(event.time_ms)}</span>`, "time"],
+    ...timeColumns(events),
     ...(events.some((event) => event.device !== null) ? [["Device", (event) => event.device ?? "–", "field"]] : []),
     ...(events.some((event) => event.key !== null) ? [["Key", (event) => event.key ?? "–", "field"]] : []),
     ...(events.some((event) => event.picture) ? [["Preview", picture, "field"]] : []),
