@@ -42,6 +42,21 @@ def errors_of(folder: Path, text: str, *, with_sinks: bool = True, **allowed: An
     return "\n".join(map(str, planned.errors))
 
 
+@pytest.mark.slow
+def test_a_schema_registry_is_a_further_server_of_its_source(tmp_path: Path) -> None:
+    text = f"""{SOURCE}use = "kafka"
+config.url = "kafka://broker"
+config.topics = ["tags"]
+config.schema_registry = "https://gateway@registry:8081"
+config.schema_registry_password."$env" = "KEY"
+"""
+    servers = ["broker:9092", "registry:8081"]
+    secrets = [f"$KEY@{server}" for server in servers]
+    assert not errors_of(tmp_path, text, connect=servers, secrets=secrets)
+    assert "registry:8081" in errors_of(tmp_path, text, connect=servers[:1], secrets=secrets)
+    assert "registry:8081" in errors_of(tmp_path, text, connect=servers, secrets=secrets[:1])
+
+
 @pytest.mark.mesh(rules="")
 @pytest.mark.slow
 async def test_a_rollout_writes_only_to_the_devices_that_a_machine_lists(

@@ -47,6 +47,7 @@ EXEMPT = {
         "ops.deploy.store_backup": "the protocol of NATS",
         "connectors.postgres connectors.decoder connectors.messages": "the formats of other systems",
         "connectors.file_rows connectors.http_client connectors.sparkplug_host": "formats of other systems",
+        "connectors.avro_schema connectors.schema_registry": "the formats of other systems",
         "connectors.api.*": "the HTTP API, which its OpenAPI document describes",
         "ops.*": "output for users and browsers, and the formats of other systems",
     },

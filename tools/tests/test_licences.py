@@ -77,7 +77,7 @@ def test_every_runtime_dependency_is_permissive() -> None:
 
 
 def test_only_the_connectors_that_the_manual_names_need_a_library_under_the_lgpl() -> None:
-    extras = ("can", "influx", "kafka", "modbus", "mqtt", "opcua", "postgres", "serial", "web")
+    extras = ("avro", "can", "influx", "kafka", "modbus", "mqtt", "opcua", "postgres", "serial", "web")
     copyleft = {
         (extra, name)
         for extra in extras

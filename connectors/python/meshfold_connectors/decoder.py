@@ -130,6 +130,16 @@ class MessageDecoder:
             self._finish()
         return readings
 
+    def refuse(self, payload: bytes, topic: str, key: str | bytes | None, reason: str) -> list[Reading]:
+        """Like `decode` in `decode_batch`, for a message that the caller has found to be malformed."""
+        self.usage.begin()
+        self.usage.admit(len(payload))
+        key_text = key.hex() if isinstance(key, bytes) else key
+        readings = [Reading(key=key_text, quality="refused", reason=reason, raw=payload)]
+        if self._setup.on_message is not None:
+            self._probed.append((topic, payload, readings, ""))
+        return readings
+
     def _finish(self) -> None:
         self._local_times.resolve()
         if self._setup.on_message is not None:

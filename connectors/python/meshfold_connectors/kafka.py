@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
@@ -22,10 +23,15 @@ from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Publication, Server, TopicFilter
 from meshfold_connectors.trace_headers import trace_headers
 from meshfold_core.errors import ConfigError, Rejected
+from meshfold_core.extras import require_extra
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import key_path
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
+from meshfold_core.ports.message_budget import MESSAGE_BYTES_MAX
 from meshfold_core.record_codec import Codec
+
+if TYPE_CHECKING:
+    from meshfold_connectors.schema_registry import Lookup, SchemaRegistry
 
 __all__ = ("KafkaSink", "KafkaSource")
 
@@ -40,6 +46,42 @@ POLL_S: Final = 0.2
 _PERMANENT_ERRORS: Final = ("MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "INVALID_TIMESTAMP")
 _COORDINATOR_ERRORS: Final = ("COORDINATOR_LOAD_IN_PROGRESS", "COORDINATOR_NOT_AVAILABLE", "NOT_COORDINATOR")
 _OFFSETS: Final = Codec("kafka.offsets", dict[str, dict[int, int]], "json")
+#: A message for a schema registry begins with a zero, and the id of its schema in four bytes.
+_HEADER_BYTES: Final = 5
+_REGISTRY_HINT: Final = "; it begins like Avro from a schema registry, so set schema_registry"
+
+
+def _schema_id(message: Any) -> int | None:
+    payload = message.value() if message.error() is None else None
+    if payload is None or len(payload) < _HEADER_BYTES or payload[0] != 0:
+        return None
+    return int.from_bytes(payload[1:_HEADER_BYTES])
+
+
+def _without_avro(message: Any, schemas: Mapping[int, Lookup]) -> bytes | None:
+    """Return the payload, as JSON if it is Avro. Raises `ValueError` if it cannot be converted."""
+    payload: bytes | None = message.value()
+    if payload is None or (schema_id := _schema_id(message)) is None:
+        return payload
+    if isinstance(schema := schemas[schema_id], str):
+        raise ValueError(schema)  # noqa: TRY004 - it is the reason why there is no schema
+    if len(payload) > MESSAGE_BYTES_MAX:
+        raise ValueError(f"it is larger than {MESSAGE_BYTES_MAX >> 20} MiB; send smaller messages")
+    try:
+        return schema.to_json(payload[_HEADER_BYTES:])
+    except ValueError as error:
+        raise ValueError(f"it is not Avro of the schema {schema_id}: {error}") from None
+
+
+def _registry_at(url: str | None, password: Secret | None, tls: Tls | None) -> SchemaRegistry | None:
+    if url is None:
+        if password is not None or tls is not None:
+            raise ConfigError("the settings of a registry need its URL", item="schema_registry")
+        return None
+    require_extra("schema_registry", "avro", "fastavro", "httpx")
+    from meshfold_connectors.schema_registry import SchemaRegistry
+
+    return SchemaRegistry(url, password, tls)
 
 
 def _committed(consumer: Any, partitions: list[TopicPartition]) -> list[TopicPartition]:
@@ -150,7 +192,11 @@ class KafkaSource:
     that the bootstrap servers advertise. A key that is not text becomes hexadecimal. A tombstone becomes the
     value None if the schema allows that, and is otherwise rejected.
 
-    Requires the `kafka` extra.
+    With `schema_registry`, an Avro message is converted to JSON before `fields` applies. While the registry
+    is unavailable, the source waits at the first message whose schema it has not cached. A message is
+    rejected if it is damaged, or if the registry reports that it does not have its schema.
+
+    Requires the `kafka` extra, or `avro` with `schema_registry`.
 
     >>> from meshfold.connectors import KafkaSource
     >>> KafkaSource("kafka://broker.local", topics=["orders"]).reaches
@@ -165,7 +211,10 @@ class KafkaSource:
     :param password: the SASL password of the user in the URL
     :param mechanism: the SASL mechanism
     :param tls: the certificates for a `kafkas://` URL
-    :raises ConfigError: if an argument is invalid
+    :param schema_registry: a registry with Confluent's API, as `http://USER@HOST:PORT/PATH` or `https://`
+    :param schema_registry_password: the password of the user in that URL, for basic authentication
+    :param schema_registry_tls: the certificates for an `https://` registry
+    :raises ConfigError: if an argument is invalid, or the extra `avro` is needed and not installed
     """
 
     replays = True
@@ -180,9 +229,15 @@ class KafkaSource:
         password: Secret | None = None,
         mechanism: _Mechanism = "SCRAM-SHA-512",
         tls: Tls | None = None,
+        schema_registry: str | None = None,
+        schema_registry_password: Secret | None = None,
+        schema_registry_tls: Tls | None = None,
     ) -> None:
         self._cluster = _Cluster.of(url, password, mechanism, tls)
         self.reaches = [endpoint.reach for endpoint in self._cluster.endpoints]
+        self._registry = _registry_at(schema_registry, schema_registry_password, schema_registry_tls)
+        if self._registry is not None:
+            self.reaches += self._registry.reaches
         if isinstance(topics, str) or not topics:
             raise ConfigError("topics must be a list of names", item="topics")
         self._topics = list(topics)
@@ -194,6 +249,8 @@ class KafkaSource:
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
         self._decoder.bind(setup)
+        if self._registry is not None:
+            await self._registry.open(setup)
         #: the next offset, by topic and partition
         self._offsets = _OFFSETS.decode(setup.offset or b"{}")
         self._has_failover = setup.has_failover
@@ -242,36 +299,54 @@ class KafkaSource:
 
     async def read(self) -> Readings:
         """See `Source.read`."""
-        while (items := await self._cluster.call(self._poll, self._consumer)) is None and not self._gap:
-            pass
-        readings = Readings(items or [], _OFFSETS.encode(self._offsets), self._gap)
+        ids = await self._cluster.call(self._poll, self._consumer)
+        while not self._received and not self._gap:
+            ids = await self._cluster.call(self._poll, self._consumer)
+        schemas = {} if self._registry is None else await self._registry.look_up(ids)
+        items = await self._cluster.call(self._decode_received, schemas)
+        readings = Readings(items, _OFFSETS.encode(self._offsets), self._gap)
         self._gap = ""
         return readings
 
-    def _poll(self, consumer: Any) -> list[Reading] | None:
-        """Return None if no message has arrived. Skipped messages advance the offset, too."""
+    def _poll(self, consumer: Any) -> list[int]:
+        """Receive messages, unless some are waiting. Return the ids to look up for them, in their order."""
         if time.monotonic() > self._refresh_s:
             self._assign_new(consumer)
-        if not self._received:
-            if (first := consumer.poll(POLL_S)) is None:
-                return None
+        if not self._received and (first := consumer.poll(POLL_S)) is not None:
             self._received = [first, *consumer.consume(READ_MAX - 1, 0)]
-        items, taken = self._decoder.decode_batch(self._received, self._readings_of)
+        ids = () if self._registry is None else dict.fromkeys(map(_schema_id, self._received))
+        return [schema_id for schema_id in ids if schema_id is not None]
+
+    def _decode_received(self, schemas: Mapping[int, Lookup]) -> list[Reading]:
+        """Stop at a message whose schema was not looked up. Skipped messages advance the offset, too."""
+
+        def is_ready(message: Any) -> bool:
+            return (schema_id := _schema_id(message)) is None or schema_id in schemas
+
+        ready = self._received if self._registry is None else takewhile(is_ready, self._received)
+        items, taken = self._decoder.decode_batch(ready, lambda message: self._readings_of(message, schemas))
         del self._received[: len(taken)]
         return items
 
-    def _readings_of(self, message: Any) -> list[Reading]:
+    def _readings_of(self, message: Any, schemas: Mapping[int, Lookup]) -> list[Reading]:
         if message.error() is not None:
             raise ConnectionError(message.error().str())
         self._offsets[message.topic()][message.partition()] = message.offset() + 1
         key = None if message.key() is None else text_or_bytes(message.key())
         has_time, time_ms = message.timestamp()
         time_ns = time_ms * 1_000_000 if has_time and time_ms > 0 else None
-        readings = self._decoder.decode(message.value(), message.topic(), key, time_ns, message.headers())
+        try:
+            payload = _without_avro(message, schemas) if schemas else message.value()
+        except ValueError as error:
+            readings = self._decoder.refuse(message.value(), message.topic(), key, str(error))
+        else:
+            readings = self._decoder.decode(payload, message.topic(), key, time_ns, message.headers())
         partition = f"{message.topic()}/{message.partition()}"
         for reading in readings:
             reading.partition = partition
             reading.position = partition, message.offset()
+            if reading.quality == "refused" and self._registry is None and _schema_id(message) is not None:
+                reading.reason += _REGISTRY_HINT
         return readings
 
     async def ack(self) -> None:
@@ -286,7 +361,11 @@ class KafkaSource:
         """See `Source.close`."""
         consumer = self._consumer
         self._consumer = None
-        await self._cluster.end(lambda: consumer is None or consumer.close())
+        try:
+            await self._cluster.end(lambda: consumer is None or consumer.close())
+        finally:
+            if self._registry is not None:
+                await self._registry.close()
 
 
 class KafkaSink:

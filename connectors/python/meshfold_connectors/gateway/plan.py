@@ -440,6 +440,8 @@ class Plan:
             *self.document.sinks.values(),
         ]
         extras = {extra for entry in entries if (extra := extra_of(entry.use))}
+        if any(entry.use == "kafka" and "schema_registry" in entry.config for entry in entries):
+            extras.add("avro")
         if any(actor.use in ("http_request", "http_listen") for actor in self.network.actors.values()):
             extras.add("web")
         if self.document.api is not None:
