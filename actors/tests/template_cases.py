@@ -110,6 +110,7 @@ OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("usual", {"low": 80, "high": 90}, "in < 95; out > True; in < 85; in < 80; out > False"),
         ("empty", {"low": 0, "high": 1, "of": "value.a"}, "in < {'a': 0}; out > False; in < {}; ! missing"),
         ("wrong", {"low": 90, "high": 80}, "refused low"),
+        ("extreme", {"low": 0, "high": 1, "high_for": "3s"}, "in < 1; out > False; + 2; + 1; out > True"),
         ("extreme", {"low": 0, "high": 1e300}, "in < 1e308; out > True"),
     ],
     "key_by": [

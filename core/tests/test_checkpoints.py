@@ -68,6 +68,7 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "distinct": lambda g: g.pipe(A).map(value // 7).distinct(),
     "fan_in": lambda g: g.shapes.fan_in([A, B], OUT, order="timestamp", wait=3.0),
     "hysteresis": lambda g: g.pipe(A).hysteresis(20.0, 60.0),
+    "hysteresis_delay": lambda g: g.pipe(A).hysteresis(40.0, 60.0, high_for="2s", low_for="1s"),
     "interval_join": lambda g: g.pipe(A).interval_join(B, "5s"),
     "join_latest": lambda g: g.pipe(A).join_latest(B, partition_by=True),
     "key_results": lambda g: g.pipe(A).process(_add, 0, on_timer=lambda state: [state.value], expire="2s"),

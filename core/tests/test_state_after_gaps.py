@@ -14,6 +14,7 @@ from meshfold_native import accept_gaps
 PAIR = mf.value[0] + 10 * mf.value[1]
 STAGES: dict[str, Build] = {
     "hysteresis": lambda pipe: pipe.hysteresis(0, 3).map(int),
+    "delayed hysteresis": lambda pipe: pipe.hysteresis(1, 2, high_for="2s", low_for="1s").map(int),
     "take": lambda pipe: pipe.take(4),
     "take_until": lambda pipe: pipe.take_until(TABLE),
     "join_latest": lambda pipe: pipe.join_latest(TABLE, combine=PAIR),

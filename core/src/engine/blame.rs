@@ -18,6 +18,7 @@ const FAILURES_MAX: usize = 256;
 const COLLECTING: &[&str] = &[
     "coalesce",
     "debounce",
+    "hysteresis_delay",
     "key_results",
     "left_join",
     "sample",

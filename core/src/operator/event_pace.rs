@@ -3,9 +3,14 @@
 //!
 //! A period of `coalesce` and `throttle` begins with the first item after the previous one. So a gap shifts all periods
 //! until the key pauses for a whole duration, and their results are tainted.
+//!
+//! The delays of `hysteresis` are such periods, too. See `delay.rs`.
+
+pub(super) mod delay;
 
 use serde::{Deserialize, Serialize};
 
+use self::delay::Delays;
 use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
@@ -32,6 +37,15 @@ pub(super) enum Kind {
     Sample,
     /// Those within the duration after the first, which is emitted.
     Throttle,
+    /// Those that have the level of the first, within its delay. That level is emitted.
+    Delay,
+}
+
+/// What a stage needs besides its kind and its duration.
+enum Rules {
+    /// The operator for the items that are not from a store.
+    Pace(Box<dyn Operator>),
+    Delay(Box<Delays>),
 }
 
 /// What ends a period: the watermark, the clock of its writer, or a later item or the end of the input.
@@ -57,7 +71,7 @@ struct Period {
 struct EventPace {
     kind: Kind,
     ns: i64,
-    by_clock: Box<dyn Operator>,
+    rules: Rules,
     watermarks: Watermarks,
     periods: Keyed<Period>,
     /// Keys whose next item follows dropped ones.
@@ -76,18 +90,23 @@ pub(super) fn build(
     clock.beat = Beat::within(ns).delayed(-1);
     clock.delay = if kind == Kind::Throttle { 0 } else { ns - 1 };
     (clock.fires_early, clock.lookback) = (kind != Kind::Throttle, ns.saturating_mul(2));
-    Ok(Box::new(EventPace {
-        kind,
-        ns,
-        by_clock,
-        watermarks: Watermarks::new(clock),
-        periods: Keyed::new(keys_default()),
-        owed: Keyed::new(OWED_MAX),
-        shifted: Keyed::new(SHIFTED_MAX),
-    }))
+    let rules = Rules::Pace(by_clock);
+    Ok(Box::new(EventPace::new(kind, ns, rules, clock)))
 }
 
 impl EventPace {
+    fn new(kind: Kind, ns: i64, rules: Rules, clock: Clock) -> Self {
+        Self {
+            kind,
+            ns,
+            rules,
+            watermarks: Watermarks::new(clock),
+            periods: Keyed::new(keys_default()),
+            owed: Keyed::new(OWED_MAX),
+            shifted: Keyed::new(SHIFTED_MAX),
+        }
+    }
+
     fn take(&mut self, mut item: Item, out: &mut Out) {
         let (key, time) = (item.key.clone(), item.time);
         let Some(arrival) = self.watermarks.arrive(0, &key, &item, time, out) else {
@@ -210,7 +229,10 @@ impl EventPace {
             }
             return;
         };
-        out.release(&item);
+        match &mut self.rules {
+            Rules::Pace(_) => out.release(&item),
+            Rules::Delay(delays) => delays.cancel(key),
+        }
         // Only debounced items are in the order of their times across keys.
         let is_sorted = end == End::Passed && self.kind == Kind::Debounce;
         let implies = if is_sorted { period.last } else { NOTHING };
@@ -262,19 +284,22 @@ impl Operator for EventPace {
     }
 
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
-        if out.is_durable() && !out.is_live {
-            let now = item.ingest;
-            self.take(item, out);
-            self.end_due(now, out);
-            return self.watermarks.pass_on(out);
+        let now = item.ingest;
+        match &mut self.rules {
+            Rules::Delay(_) => self.take_level(item, out),
+            Rules::Pace(_) if out.is_durable() && !out.is_live => self.take(item, out),
+            Rules::Pace(by_clock) => {
+                item.origin.make_implicit();
+                item.origin.epoch = 0;
+                return by_clock.on_item(port, item, out);
+            }
         }
-        item.origin.make_implicit();
-        item.origin.epoch = 0;
-        self.by_clock.on_item(port, item, out);
+        self.end_due(now, out);
+        self.watermarks.pass_on(out);
     }
 
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
-        if out.is_durable() && !out.is_live {
+        if self.kind == Kind::Delay || (out.is_durable() && !out.is_live) {
             self.watermarks.take_progress(port, progress, out);
             self.end_due(out.now, out);
             self.watermarks.pass_on(out);
@@ -284,19 +309,34 @@ impl Operator for EventPace {
     }
 
     fn timed(&self) -> bool {
-        self.by_clock.timed()
+        match &self.rules {
+            Rules::Pace(by_clock) => by_clock.timed(),
+            Rules::Delay(_) => true,
+        }
     }
 
     fn deadline(&self) -> Option<i64> {
-        self.by_clock.deadline()
+        match &self.rules {
+            Rules::Pace(by_clock) => by_clock.deadline(),
+            Rules::Delay(delays) => delays.deadline(),
+        }
     }
 
     fn on_time(&mut self, now: i64, out: &mut Out) {
-        self.by_clock.on_time(now, out);
+        if let Rules::Pace(by_clock) = &mut self.rules {
+            by_clock.on_time(now, out);
+        }
+        while let Rules::Delay(delays) = &mut self.rules
+            && let Some(key) = delays.take_due(now)
+        {
+            self.end(&key, End::Forced, now, out);
+        }
     }
 
     fn on_end(&mut self, now: i64, out: &mut Out) {
-        self.by_clock.on_end(now, out);
+        if let Rules::Pace(by_clock) = &mut self.rules {
+            by_clock.on_end(now, out);
+        }
         let open = self.periods.iter();
         let mut keys: Vec<_> = (open.map(|(key, known)| (known.state.last, key.clone()))).collect();
         keys.sort_unstable();
@@ -308,7 +348,10 @@ impl Operator for EventPace {
     }
 
     fn resume(&mut self, now: i64) {
-        self.by_clock.resume(now);
+        match &mut self.rules {
+            Rules::Pace(by_clock) => by_clock.resume(now),
+            Rules::Delay(delays) => delays.resume(now),
+        }
     }
 
     fn waiting_for(&self, now: i64) -> Vec<Waiting> {
@@ -320,12 +363,18 @@ impl Operator for EventPace {
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         let own = self.periods.len() as u64;
-        let gauges = self.by_clock.gauges().into_iter();
+        let Rules::Pace(by_clock) = &self.rules else {
+            return vec![("timers", own)];
+        };
+        let gauges = by_clock.gauges().into_iter();
         gauges.map(|(name, held)| (name, held + own)).collect()
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        let mut tables = self.by_clock.tables();
+        let mut tables = match &mut self.rules {
+            Rules::Pace(by_clock) => by_clock.tables(),
+            Rules::Delay(delays) => delays.tables(),
+        };
         tables.extend(self.watermarks.tables());
         tables.extend([
             &mut self.periods as &mut dyn Table,

@@ -34,6 +34,7 @@ const TIMED: &[&str] = &[
     "coalesce",
     "debounce",
     "first_result",
+    "hysteresis_delay",
     "interval_join",
     "left_join",
     "lookup_join",

@@ -37,9 +37,9 @@ impl GapEffect {
             "sample" if port == 0 && with["ns"].is_null() => Self::Held,
             "window_count" if port == 0 && with["trigger"] == true => Self::Held,
             "announcer" | "carry" | "coalesce" | "debounce" | "distinct" | "first_result"
-            | "hysteresis" | "interval_join" | "key_results" | "left_join" | "lookup_join"
-            | "rolling" | "sample" | "sort" | "take" | "throttle" | "window_count"
-            | "window_session" | "window_time" | "with_time" => Self::Own,
+            | "hysteresis" | "hysteresis_delay" | "interval_join" | "key_results" | "left_join"
+            | "lookup_join" | "rolling" | "sample" | "sort" | "take" | "throttle"
+            | "window_count" | "window_session" | "window_time" | "with_time" => Self::Own,
             "await_ack" | "capacitor" | "connection" | "dedupe" | "fan_in" | "filter"
             | "final_result" | "foreign" | "key" | "map" | "mark" | "next_epoch" | "partition"
             | "quorum" | "repair" | "resequence" | "resistor" | "scatter" | "silent_for"

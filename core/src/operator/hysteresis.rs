@@ -1,13 +1,14 @@
 //! `hysteresis`: true once a value reaches `high`, until it falls to `low`. Emits the first state and every change.
 //!
-//! After a gap, the state is partial until a value is outside the two limits.
+//! After a gap, the state is partial until a value is outside the two limits. Its delays are a stage before it:
+//! see `event_pace/delay.rs`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
 use super::{BuildError, Item, Operator, Out, StateGaps, Table, config};
-use crate::expr::Expr;
+use crate::expr::{Expr, Fault};
 use crate::key::FullKey;
 use crate::registry::{DropReason, STATE_PARTIAL};
 use crate::value::Value;
@@ -44,9 +45,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         of,
         keys_max,
     } = config(with)?;
-    if low.is_nan() || high.is_nan() || low > high {
-        return Err(BuildError("low must not be above high".into()));
-    }
+    check_limits(low, high)?;
     let of = of.map_or(Ok(Expr::Value), |of| Expr::compile(&of))?;
     Ok(Box::new(Hysteresis {
         low,
@@ -57,15 +56,26 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     }))
 }
 
+pub(super) fn check_limits(low: f64, high: f64) -> Result<(), BuildError> {
+    if low.is_nan() || high.is_nan() || low > high {
+        return Err(BuildError("low must not be above high".into()));
+    }
+    Ok(())
+}
+
+/// Return the number of an item that is compared with the limits.
+pub(super) fn number_of(of: &Expr, item: &Item) -> Result<f64, Fault> {
+    of.value(item)?.number().ok_or("the value is not a number")
+}
+
 impl Operator for Hysteresis {
     fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
         (port == 0).then_some(&mut self.gaps)
     }
 
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
-        let number = match self.of.value(&item).map(|value| value.number()) {
-            Ok(Some(number)) => number,
-            Ok(None) => return out.fail("the value is not a number"),
+        let number = match number_of(&self.of, &item) {
+            Ok(number) => number,
             Err(fault) => return out.fail(fault),
         };
         self.on.charge(&item.key, &item, out);

@@ -616,6 +616,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "final_result" => Ok(first_result::last()),
         "first_result" => first_result::first(),
         "hysteresis" => hysteresis::build(with),
+        "hysteresis_delay" => event_pace::delay::build(with),
         "interval_join" => interval::build(with, false),
         "join_latest" => join::latest(with),
         "key" => compute::key(with),

@@ -22,6 +22,7 @@ def main() -> int:
         "--mesh", action="store_true", help="run in a simulated mesh, not on the engine alone"
     )
     parser.add_argument("--rewinds", action="store_true", help="begin with wrong code, and rewind")
+    parser.add_argument("--alarms", action="store_true", help="also draw hysteresis with delays")
     parser.add_argument("--link", action="store_true", help="also run the last consumer behind a link")
     parser.add_argument("--reduce", action="store_true", help="print the fewest steps that still fail")
     arguments = parser.parse_args()
@@ -30,7 +31,9 @@ def main() -> int:
     failed = 0
     for seed in arguments.seeds:
         begun_s = time.process_time()
-        plan = draw_plan(seed, in_mesh=arguments.mesh, with_rewinds=arguments.rewinds)
+        plan = draw_plan(
+            seed, in_mesh=arguments.mesh, with_rewinds=arguments.rewinds, with_alarms=arguments.alarms
+        )
         plan = with_link(plan) if arguments.link else plan
         if found := differences(plan):
             failed += 1

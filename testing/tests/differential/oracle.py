@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from itertools import accumulate, pairwise
+from itertools import accumulate, groupby, pairwise
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -32,6 +32,7 @@ class Stage:
     kind: str
     #: the width, gap, interval or expiry in seconds, or the size of a count window or of `take`
     span: int = 0
+    #: the slide of a window. For `alarm`, it is the off-delay, and `span` is the on-delay
     slide_s: int = 0
     aggregate: str = ""
     zone: str = ""
@@ -244,6 +245,17 @@ def _alarms(stage: Stage, rows: list[Row]) -> Iterator[Row]:
     return _changes(stage, [row._replace(value=float(row.value >= HIGH)) for row in outside])
 
 
+def _delayed_alarms(stage: Stage, rows: list[Row]) -> Iterator[Row]:
+    """A run of rows beyond one limit sets the state if it lasts for the delay. The last run never ends."""
+    runs = [list(run) for _, run in groupby(rows, lambda row: (row.value >= HIGH) - (row.value <= LOW))]
+    states = [rows[0]._replace(value=0.0)]
+    for (first, *_), following in zip(runs, [*runs[1:], None], strict=True):
+        time = first.time + (stage.span if first.value >= HIGH else stage.slide_s) * SECOND
+        if not LOW < first.value < HIGH and (following is None or time <= following[0].time):
+            states.append(first._replace(time=time, value=float(first.value >= HIGH)))
+    return _changes(stage, states)
+
+
 def _periods(stage: Stage, rows: list[Row]) -> list[list[Row]]:
     """Split rows into periods that each begin with a row."""
     periods: list[list[Row]] = []
@@ -268,6 +280,7 @@ _KEYED: Final[dict[str, Callable[[Stage, list[Row]], Iterable[Row]]]] = {
     "count_window": _expiring(_last_values),
     "distinct": _expiring(_changes),
     "hysteresis": _expiring(_alarms),
+    "alarm": _delayed_alarms,
     "take": _expiring(lambda stage, rows: rows[: stage.span]),
     "debounce": lambda stage, rows: (run[-1] for run in _runs(rows, stage.span_ns)),
     "throttle": lambda stage, rows: (period[0] for period in _periods(stage, rows)),

@@ -173,7 +173,7 @@ class Outcome:
         late = affected(plan, stages, unannounced(plan, stages)) if may_be_late else []
         late += gaps if is_reported and plan.loss == "step clock" else []
         # After its clock is set back, the other keys of a device are ahead, so `debounce` waits for nothing.
-        has_debounce = any(stage.kind == "debounce" for stage in stages)
+        has_debounce = any(stage.kind in ("debounce", "alarm") for stage in stages)
         set_back = gaps if plan.loss == "step clock" and has_debounce else []
         partial, early = (
             self._due(_row(event) for event in events if taint in event.taints and not event.provisional)

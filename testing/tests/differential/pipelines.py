@@ -19,11 +19,16 @@ _SORTED: Final = ("sorted_scan", "sorted_tours")
 BY_ORDER: Final = ("scan", "count_window", "distinct", "hysteresis", "take")
 _BY_TIME: Final = ("expiring_scan", "tours", "debounce", "throttle", "sample", "coalesce_latest")
 KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *BY_ORDER, *_BY_TIME)
+#: `hysteresis` with delays. It is drawn only on request, so that the other seeds keep their pipelines.
+ALARM: Final = "alarm"
 #: The stages that can fire early.
-TIMERS: Final = ("session", "buckets", "tours", "sorted_tours", "debounce", "sample", "coalesce_latest")
+TIMERS: Final = (
+    *("session", "buckets", "tours", "sorted_tours", "debounce", "sample", "coalesce_latest"),
+    ALARM,
+)
 #: The stages for which gateway files have a template.
 TEMPLATES: Final = ("key_by", *TIME_WINDOWS, "session", "count_window", "debounce", "throttle", "sample")
-_WEIGHTS: Final = {"key_by": 5, "tumbling": 4, "hopping": 2, "join": 2, "lookup": 2}
+_WEIGHTS: Final = {"key_by": 5, "tumbling": 4, "hopping": 2, "join": 2, "lookup": 2, ALARM: 20}
 _ZONES: Final = ("UTC", "Europe/Oslo", "Asia/Kathmandu")
 
 
@@ -50,7 +55,7 @@ class Stream:
     def allows(self, kind: str) -> bool:
         if kind == "tours" and self.is_ahead:
             return False
-        if kind in _BY_TIME:
+        if kind in (*_BY_TIME, ALARM):
             return self.has_order and not self.disorder_s and not self.has_wrong_date
         return (
             self.can_join
@@ -97,6 +102,8 @@ def _draw_stage(dice: Random, kind: str, stream: Stream) -> Stage:
         stage = replace(stage, span=dice.choice((2, 3, 5, 10)))
     if kind in (*TIME_WINDOWS, "session", "count_window"):
         stage = replace(stage, aggregate=dice.choice(("sum", *AGGREGATES)))
+    if kind == ALARM:
+        stage = replace(stage, slide_s=dice.choice((0, 1, stage.span)))
     if kind == "hopping":
         stage = replace(stage, slide_s=stage.span, span=stage.span * dice.choice((2, 3)))
     if kind in ("tumbling", "hopping"):

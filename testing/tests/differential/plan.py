@@ -14,7 +14,15 @@ from random import Random
 from typing import Final, Literal, NamedTuple
 
 from testing.tests.differential.oracle import INVALID, METERS, SECOND, Stage, tariff
-from testing.tests.differential.pipelines import BY_ORDER, KINDS, TEMPLATES, Stream, delay_s, draw_stages
+from testing.tests.differential.pipelines import (
+    ALARM,
+    BY_ORDER,
+    KINDS,
+    TEMPLATES,
+    Stream,
+    delay_s,
+    draw_stages,
+)
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
@@ -215,13 +223,13 @@ class Plan:
         )
 
 
-def draw_plan(seed: int, *, in_mesh: bool, with_rewinds: bool = False) -> Plan:
+def draw_plan(seed: int, *, in_mesh: bool, with_rewinds: bool = False, with_alarms: bool = False) -> Plan:
     drivers: tuple[Driver, ...] = ("gateway", "mesh", "link", "mesh", "mesh")
     if with_rewinds:
         # The wrong stages have no templates for gateway files.
         drivers = ("link", "mesh", "mesh", "mesh", "mesh")
     driver = drivers[seed % len(drivers)] if in_mesh else "engine"
-    return _Draw(seed, driver, with_rewinds=with_rewinds).plan()
+    return _Draw(seed, driver, with_rewinds=with_rewinds).plan(with_alarms=with_alarms)
 
 
 class _Draw:
@@ -276,7 +284,7 @@ class _Draw:
             begin_s = seconds[-1] + 1 + pause_s
         return seconds
 
-    def plan(self) -> Plan:
+    def plan(self, *, with_alarms: bool = False) -> Plan:
         stream = Stream(
             has_devices=self.layout == "fleet",
             has_keys=self.has_keys,
@@ -287,7 +295,8 @@ class _Draw:
             is_ahead="ahead" in self.clocks.values(),
         )
         stream = stream.after(Stage("lookup")) if self.loss == "omit row" else stream
-        stages = draw_stages(self.dice, stream, TEMPLATES if self.driver == "gateway" else KINDS)
+        kinds = TEMPLATES if self.driver == "gateway" else KINDS
+        stages = draw_stages(self.dice, stream, (*kinds, ALARM) if with_alarms else kinds)
         if self.driver == "gateway":
             # The oracle rounds a time-weighted mean with a function.
             stages = [replace(s, aggregate="increase") if s.aggregate in METERS else s for s in stages]

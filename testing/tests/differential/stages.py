@@ -96,6 +96,10 @@ def _time_options(stage: Stage) -> dict[str, Any]:
     return {name: f"{value}s" for name, value in seconds.items() if value}
 
 
+def _delays(stage: Stage) -> dict[str, Any]:
+    return {"high_for": f"{stage.span}s", "low_for": f"{stage.slide_s}s"}
+
+
 def _window_options(stage: Stage) -> dict[str, Any]:
     extents: dict[str, dict[str, Any]] = {
         "tumbling": {"width": f"{stage.span}s"},
@@ -131,6 +135,8 @@ def _other(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[Any, Any]:
             pipe = pipe.distinct(**_time_options(stage))
         case "hysteresis":
             pipe = pipe.hysteresis(LOW, HIGH, **_time_options(stage)).map(float)
+        case "alarm":
+            pipe = pipe.hysteresis(LOW, HIGH, **_delays(stage)).map(float)
         case "take":
             pipe = pipe.take(stage.span, **_time_options(stage))
         case "scan" | "sorted_scan":
@@ -219,6 +225,9 @@ def _templates(stages: Sequence[Stage]) -> list[tuple[str, dict[str, Any]]]:
             parity = "'odd' if value % 2 == 1 else 'even'"
             by = {"all": "'all'", "key": "key", "device": "event_device", "parity": parity}[stage.by]
             templates.append(("key_by", {"by": by, "per_device": stage.by == "parity"}))
+        elif stage.kind == "alarm":
+            templates.append(("hysteresis", {"low": LOW, "high": HIGH, **_delays(stage)}))
+            templates.append(("compute", {"expression": "to_float(value)"}))
         elif stage.kind == "sample":
             templates.append(("resample", {"every": stage.span}))
         else:

@@ -35,6 +35,13 @@ def test_the_engine_agrees_with_the_oracle(seed: int, with_rewinds: bool) -> Non
     check(seed, in_mesh=False, with_rewinds=with_rewinds)
 
 
+@pytest.mark.seeds([7, 9, 10, 18, 24, 27, 51], new=200)
+def test_the_delays_of_hysteresis_agree_with_the_oracle(seed: int) -> None:
+    plan = draw_plan(seed, in_mesh=False, with_alarms=True)
+    if found := differences(plan):
+        pytest.fail(f"add --alarms to the command: {report(plan, found)}", pytrace=False)
+
+
 @pytest.mark.seeds([1, 5], new=30)
 @pytest.mark.parametrize("with_rewinds", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_a_mesh_agrees_with_the_oracle(seed: int, with_rewinds: bool) -> None:

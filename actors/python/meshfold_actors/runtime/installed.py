@@ -44,6 +44,9 @@ __all__ = ("Host", "InstalledActor", "Saved")
 
 #: The form of the state of all actors that have a `ActorStep`.
 _INBOX: Final = "inbox"
+#: The settings that templates have gained since a release. They are part of a definition only if they are
+#: set, because a consumer rebuilds the state of an actor whose definition has changed.
+_ADDED_SETTINGS: Final = {"hysteresis": ("high_for", "low_for")}
 #: A number that no operator has.
 _NO_OPERATOR: Final = 2**32 - 1
 
@@ -441,6 +444,9 @@ class InstalledActor(Background):
         settings = msgspec.to_builtins(
             self.member.actor.config, enc_hook=lambda given: type(given).__name__, str_keys=True
         )
+        for name in _ADDED_SETTINGS.get(self.member.spec.use, ()):
+            if settings[name] is None:
+                del settings[name]
         return repr((self.member.spec.use, settings))
 
     @property

@@ -369,17 +369,36 @@ def watchdog(seconds: Seconds) -> _Operator:
     return _Operator(lambda values, _: values.silent_for(seconds))
 
 
-@_operator("in value", "out bool", state=("expire",), low=80, high=90)
+def _both_or_neither(saved: str | None, present: str | None) -> bool:
+    """A delay that is running keeps its end if the duration changes."""
+    return (saved is not None and event_ns(saved, "") > 0) == (
+        present is not None and event_ns(present, "") > 0
+    )
+
+
+_HYSTERESIS_STATE: Final[State] = {"expire": None, **dict.fromkeys(("high_for", "low_for"), _both_or_neither)}
+
+
+@_operator("in value", "out bool", state=_HYSTERESIS_STATE, low=80, high=90)
 def hysteresis(
-    low: Number, high: Number, of: Expression | None = None, expire: str | None = None
+    *,
+    low: Number,
+    high: Number,
+    of: Expression | None = None,
+    high_for: str | None = None,
+    low_for: str | None = None,
+    expire: str | None = None,
 ) -> _Operator:
     """Emits true when a key's number reaches `high`, and false when it falls to `low`.
 
     It emits the initial state and every change. `of` is an expression that selects the number in a record.
-    `expire` deletes the state of a key that has had no value for this much event time.
+    With the on-delay `high_for` or the off-delay `low_for`, such as `"5m"`, the number must stay at or beyond
+    that limit for so much event time. `expire` deletes the state of a key that has had no value for this much
+    event time.
     """
-    number = None if of is None else expression(of)
-    return _Operator(lambda values, _: values.hysteresis(low, high, of=number, expire=expire))
+    options: dict[str, Any] = {"of": None if of is None else expression(of), "expire": expire}
+    options |= {"high_for": high_for or "0s", "low_for": low_for or "0s"}
+    return _Operator(lambda values, _: values.hysteresis(low, high, **options))
 
 
 @_operator("in T", "out T", state=("expire",))

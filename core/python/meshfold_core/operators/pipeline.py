@@ -288,25 +288,45 @@ class Pipeline(Generic[T, End]):
         high: float,
         *,
         of: Expr | None = None,
+        high_for: EventDuration = "0s",
+        low_for: EventDuration = "0s",
         keys_max: int | None = None,
         expire: EventDuration | None = None,
     ) -> Pipeline[bool, End]:
         """Turn numbers into a bool that becomes true at `high` and false at `low`.
 
-        The stage emits the initial state and every change.
+        The stage emits the state of a key with its first value, and then every change.
 
         >>> with graph.pipe(celsius).hysteresis(low=80.0, high=90.0).stream() as hot:
         ...     numbers = graph.publish_many(celsius, [95.0, 85.0, 80.0])
         ...     list(hot.blocking(timeout=0))
         [True, False]
 
+        With a delay, the state changes only once the number has stayed at or beyond the limit for that long
+        in event time, and the result has that time. A number counts until the next one of its key, so a
+        sensor may report only changes. A delay ends as a timer of `process` does. On an input that is not
+        durable, it also ends by the graph's clock.
+
+        >>> with graph.pipe(celsius).hysteresis(80.0, 90.0, high_for="1us").stream() as hot:
+        ...     numbers = graph.publish_many(celsius, [95.0, 85.0, 95.0, 70.0], times=[0, 500, 600, 2_000])
+        ...     list(hot.blocking(timeout=0))
+        [False, True, False]
+
         :param of: an expression for the number to compare. The default is the value itself
+        :param high_for: the on-delay. Any number below `high` cancels it
+        :param low_for: the off-delay. Any number above `low` cancels it
         :param keys_max: the maximum number of keys with a state; see `map`
         :param expire: the state TTL in event time; see `scan`
-        :raises WiringError: if `keys_max` is below 1
+        :raises WiringError: if `keys_max` is below 1, or a delay is not a duration
         """
-        config = {"low": low, "high": high, "of": None if of is None else of.form, **key_limit(keys_max)}
-        return self.stage(expiring(Stage("hysteresis", config), expire))
+        config: dict[str, Any] = {"low": low, "high": high, "of": None if of is None else of.form}
+        delays = {"high_for": event_ns(high_for, "high_for"), "low_for": event_ns(low_for, "low_for")}
+        stages: list[Stage] = []
+        if any(delays.values()):
+            stages.append(Stage("hysteresis_delay", config | delays))
+            # That stage emits the levels -1, 0 and 1.
+            config = {"low": -1, "high": 1}
+        return self.stage(*stages, expiring(Stage("hysteresis", config | key_limit(keys_max)), expire))
 
     def peek(self, f: Callable[[T], Any]) -> Pipeline[T, End]:
         """Call `f` with each value and pass the value on unchanged. The return value of `f` is ignored.

@@ -46,6 +46,7 @@ _EXPRESSIONS: Final[dict[str, tuple[str, Use]]] = {
     "key": ("expr", "key"),
     "partition": ("by", "key"),
     "hysteresis": ("of", "arithmetic"),
+    "hysteresis_delay": ("of", "arithmetic"),
 }
 
 

@@ -31,6 +31,8 @@ __all__ = (
 
 #: Stages that use event time on durable inputs, and otherwise the clock.
 _PACING: Final = frozenset(["coalesce", "debounce", "sample", "throttle"])
+#: The stage for the delays of `hysteresis`. On live inputs, they also end by the clock.
+_DELAY: Final = "hysteresis_delay"
 #: Stages that act on the clock. So does `resequence` with `ns`.
 _CLOCKED: Final = frozenset(["await_ack", "fan_in", "inbox", "quorum", "shadow", "silent_for", "watchdog"])
 #: The behaviors of templates that act on the clock, or that give other results in a replay.
@@ -76,6 +78,8 @@ def _of_stage(stage: StageInfo, *, with_meters: bool = True) -> int:
         return int(config.get("width") or _calendar_ns(config["every"]))
     if stage.kind in _PACING:
         return int(stage.config.get("ns", 0))
+    if stage.kind == _DELAY:
+        return int(max(stage.config["high_for"], stage.config["low_for"]))
     return 0 if stage.kind in (*STATELESS, ANNOUNCER, "first_result") else END_OF_TIME_NS
 
 
@@ -91,7 +95,7 @@ def is_clocked(stage: StageInfo) -> bool:
 def uses_clock(graph: Graph, *, has_live_inputs: bool) -> bool:
     """Return whether the final results of a graph may depend on the clock."""
     return any(
-        is_clocked(stage) or (has_live_inputs and stage.kind in _PACING)
+        is_clocked(stage) or (has_live_inputs and stage.kind in (*_PACING, _DELAY))
         for info in graph.operators()
         for stage in info.stages
     )
@@ -139,7 +143,7 @@ def _of_operator(graph: Dependencies, name: str) -> int:
     if not graph.actors[name].remembers:
         return 0
     if any(stage.kind in _COMPARING for stage in stages):
-        return 1
+        return 1 + sum(_of_stage(stage) for stage in stages if stage.kind == _DELAY)
     own = sum(_of_stage(stage, with_meters=False) for stage in stages)
     return own if own == sum(map(_of_stage, stages)) else 2 * own
 
