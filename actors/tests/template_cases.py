@@ -108,7 +108,7 @@ OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     ],
     "hysteresis": [
         ("usual", {"low": 80, "high": 90}, "in < 95; out > True; in < 85; in < 80; out > False"),
-        ("empty", {"low": 0, "high": 1, "of": "value.a"}, "in < {'a': 0}; out > False; in < {}; ! missing"),
+        ("empty", {"low": 0, "high": 1, "of": "value.a"}, "in < {'a': 0}; out > False; in < {}; in < {'a': None}; in < {'a': True}; out > True"),
         ("wrong", {"low": 90, "high": 80}, "refused low"),
         ("extreme", {"low": 0, "high": 1, "high_for": "3s"}, "in < 1; out > False; + 2; + 1; out > True"),
         ("extreme", {"low": 0, "high": 1e300}, "in < 1e308; out > True"),
@@ -127,14 +127,15 @@ OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     ],
     "deadband": [
         ("usual", {"by": 1}, "in < 1.0; out > 1.0; in < 1.6; in < 2.2; out > 2.2; in < 1.6"),
-        ("empty", {"by": 1, "field": "a"}, "in < {}; ! KeyError; in < {'a': 0}; out > {'a': 0}"),
+        ("empty", {"by": 1, "field": "a"}, "in < {}; in < {'a': None}; in < {'a': 0}; out > {'a': 0}"),
         ("wrong", {"by": 0}, "refused a deadband cannot be 0"),
         ("extreme", {"by": 1, **FLOAT}, "in < nan; in < 1.0; out > 1.0; in < nan; in < inf; out > inf"),
     ],
     "dedupe": [
         ("usual", {"field": "id"}, "in < {'id': 1}; out > {'id': 1}; in < {'id': 1, 'a': 2}"),
         ("empty", {}, "in < 1; out > 1; in < 1; out > 1"),
-        ("wrong", {"field": "id"}, "in < {}; ! KeyError"),
+        ("wrong", {"field": "id"}, "in < 3; ! AttributeError"),
+        ("empty", {"field": "id"}, "in < {}; out > {}; in < {}; out > {}"),
         ("extreme", {"field": "id", "ids_max": 1}, "in < {'id': 1}; out > {'id': 1}; in < {'id': 2}; out > {'id': 2}; in < {'id': 1}; out > {'id': 1}"),
     ],
 }
@@ -148,7 +149,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     ],
     "branch": [
         ("usual", {"when": "t > 30"}, "in < {'t': 31}; yes > {'t': 31}; in < {'t': 30}; no > {'t': 30}"),
-        ("empty", {"when": "t > 30"}, "in < {}; ! missing"),
+        ("empty", {"when": "t > 30"}, "in < {}; no > {}; in < {'t': None}; no > {'t': None}"),
         ("wrong", {"when": "value"}, "in < 1; ! not a bool"),
         ("extreme", {"when": "value > 0", **FLOAT}, "in < nan; no > nan; in < inf; yes > inf"),
     ],
@@ -156,7 +157,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("usual", {"cases": {"one": 1, "also": 1}}, "in < 1.0; one > 1.0; in < '1'; other > '1'"),
         ("empty", {"cases": {}}, "in < None; other > None"),
         ("wrong", {"cases": {"other": 1}}, "refused already exists"),
-        ("wrong", {"cases": {"a": 1}, "on": "kind"}, "in < 3; ! missing"),
+        ("wrong", {"cases": {"a": 1}, "on": "kind + 1"}, "in < {'kind': 'a'}; ! do not support; in < {}; other > {}"),
         ("extreme", {"cases": {f"c{n}": [n] for n in range(63)}}, "in < [62]; c62 > [62]"),
     ],
     "gate": [
@@ -214,7 +215,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     ],
     "multiply": [
         ("usual", {"b": 2, "types": {"a": float}}, "a < 1.5; out > 3.0"),
-        ("empty", {"b": 2}, "a < None; ! takes number"),
+        ("empty", {"b": 2}, "a < None; out > None"),
         ("wrong", {"b": 2}, "a < 'ab'; ! takes number"),
         ("extreme", {"b": 10.0}, "a < 1e308; out > inf"),
     ],
@@ -289,7 +290,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     "statistics": [
         ("usual", {}, "in < [2, 4, 4, 4, 5, 5, 7, 9]; mean > 5.0; median > 4.5; deviation > 2.0; min > 2; max > 9; count > 8"),
         ("empty", {}, "in < []; count > 0"),
-        ("wrong", {}, "in < [None]; ! not a number"),
+        ("wrong", {}, "in < ['a']; ! not a number"),
         ("extreme", {}, "in < [1e308, -1e308]; mean > 0.0; median > 0.0; deviation > 1e308; min > -1e308; max > 1e308; count > 2"),
     ],
     "compute": [

@@ -63,7 +63,7 @@ class InfluxDb(Server):
         return [value for _, value in await self.query("SELECT value FROM numbers")]
 
     async def rejected_event(self) -> tuple[float, str]:
-        return math.nan, "a"
+        return math.inf, "a"
 
 
 @pytest.fixture

@@ -219,6 +219,15 @@ impl Value {
         self.numeric().map(Number::float)
     }
 
+    /// Whether it is None or NaN, which aggregates leave out.
+    pub fn is_missing(&self) -> bool {
+        match self.plain() {
+            Self::None => true,
+            Self::Float(float) => float.is_nan(),
+            _ => false,
+        }
+    }
+
     /// Whether both values are the same. Here, NaN equals NaN, so that `distinct` treats it as unchanged.
     pub fn same(&self, other: &Self) -> bool {
         #[allow(clippy::float_cmp, reason = "the same value, not a near one")]

@@ -10,7 +10,7 @@ import operator
 import statistics
 from collections import deque
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pytest
@@ -52,6 +52,7 @@ class Reading:
     inner: dict[str, int] | None = None
 
 
+ANYTHING = route("expr", "test", "anything", schema=Schema.json(cast("Any", Any)))
 READINGS = route("expr", "test", "readings", schema=Schema.of(Reading))
 NUMBERS = route("expr", "test", "numbers", schema=Schema.float())
 INTS = route("expr", "test", "ints", schema=Schema.int())
@@ -75,7 +76,7 @@ def test_fields_of_json_values_are_read_without_decoding_the_rest() -> None:
     assert run(READINGS, readings, field("unit"))[0] == ["C", "F"]
     assert run(READINGS, readings, field("inner", "a")) == ([7], 1)
     assert run(READINGS, readings, field("tags", 1)) == (["y"], 1)
-    assert run(READINGS, readings, field("inner")["a"] == 7) == ([True], 1)
+    assert run(READINGS, readings, field("inner")["a"] == 7) == ([True, False], 0)
     assert run(READINGS, readings, (field("temp") > 30) & field("ok"))[0] == [True, False]
     assert run(READINGS, readings, (field("unit") == "F") | (field("temp") > 30))[0] == [True, True]
     assert run(READINGS, readings, ~(field("unit") == "F"))[0] == [True, False]
@@ -105,7 +106,7 @@ def test_the_envelope_is_there_for_expressions() -> None:
         (INTS, 2**62, value * 4, "beyond 64 bits"),
         (INTS, 1, value // 0, "division by zero"),
         (NUMBERS, 1.0, value / 0, "division by zero"),
-        (NUMBERS, 1.0, value < "a", "do not support the operation"),
+        (ANYTHING, 1.0, value < "a", "do not support the operation"),
         (
             route("any", "json", "value", schema=Schema.json(dict[str, Any])),
             {"a": 1},
@@ -113,8 +114,8 @@ def test_the_envelope_is_there_for_expressions() -> None:
             "no length",
         ),
         (READINGS, Reading(1.0, "C"), field("inner", "nothing"), "missing"),
-        (NUMBERS, 1.0, ~value, "not a bool"),
-        (TEXTS, "a", mean(3), "not a number"),
+        (ANYTHING, 1.0, ~value, "not a bool"),
+        (ANYTHING, "a", mean(3), "not a number"),
     ],
 )
 def test_what_cannot_be_computed_is_a_counted_failure_with_a_reason(

@@ -13,7 +13,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import meshfold as mf
-from meshfold.core import Event, Graph, ManualClock, Schema, Taint, WiringError, field, route, struct, value
+from meshfold.core import (
+    Event,
+    Graph,
+    ManualClock,
+    Schema,
+    Taint,
+    WiringError,
+    expression,
+    field,
+    route,
+    struct,
+    value,
+)
 from meshfold_core.shapes.join_plan import JoinInput
 
 LEFT = route("join", "test", "left", schema=Schema.int())
@@ -256,7 +268,11 @@ SUM = value[0] + value[1]
 BY_KEY = (mf.key, mf.key)
 JOINS: dict[str, Callable[[Graph], object]] = {
     "interval": lambda graph: graph.pipe(LEFT).interval_join(RIGHT, "5ns", SUM).into(OUT),
-    "left": lambda graph: graph.pipe(LEFT).interval_join(RIGHT, "5ns", SUM, missing="none").into(OUT),
+    "left": lambda graph: (
+        graph.pipe(LEFT)
+        .interval_join(RIGHT, "5ns", expression("value[0] + coalesce(value[1], 0)"), missing="none")
+        .into(OUT)
+    ),
     "interval by key": lambda graph: (
         graph.pipe(LEFT).interval_join(RIGHT, "5ns", SUM, partition_by=BY_KEY).into(OUT)
     ),
@@ -287,11 +303,12 @@ def test_streams_without_keys_are_joined(join: str) -> None:
     assert graph.failures()[0] == 0
 
 
-def test_the_row_of_a_foreign_key_join_needs_a_key_to_be_referred_to() -> None:
+def test_no_row_refers_to_one_without_a_key_in_a_foreign_key_join() -> None:
     graph = Graph()
     installed = graph.pipe(LEFT).join_latest(RIGHT, partition_by=(value, mf.key)).install()
     graph.publish(RIGHT, 1)
-    assert installed.describe().failed == 1
+    graph.publish(LEFT, 1)
+    assert (installed.describe().emitted, installed.describe().failed) == (0, 0)
 
 
 @pytest.mark.parametrize("kind", ["join_latest", "lookup_join", "interval_join"])

@@ -60,7 +60,7 @@ def exact(what: str, given_values: list[Any]) -> Any:
         return len(given_values)
     values = [value for value in given_values if value == value]  # noqa: PLR0124 - all but NaN
     if not values:
-        return math.nan
+        return 0 if what == "sum" else math.nan
     if what in ("sum", "mean", "std") and any(math.isinf(value) for value in values):
         return math.nan if what == "std" else sum(value for value in values if math.isinf(value))
     match what:

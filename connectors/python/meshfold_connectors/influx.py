@@ -56,9 +56,9 @@ class Influx:
     InfluxDB cannot change the type of a field. If the route's `int` has become a `float`, the values go to
     the field `NAME_float` for as long as the server stores `NAME` as an integer, and `meshfold status` warns.
 
-    An event becomes a dead letter if it contains a non-finite number, or if the server rejects its point in
-    particular. If the server rejects all points, or stores a declared field with an incompatible type, the
-    sink waits.
+    Null and NaN are left out. An event becomes a dead letter if it contains an infinity, or if the server
+    rejects its point in particular. If the server rejects all points, or stores a declared field with an
+    incompatible type, the sink waits.
 
     Requires the `influx` extra.
 

@@ -151,7 +151,7 @@ def _flatten(parts: Iterable[tuple[object, object]], prefix: str, values: dict[s
             _flatten(value.items() if isinstance(value, dict) else enumerate(value), f"{path}.", values)
         elif path in values:
             raise Rejected(f"two fields have the name {path!r:.80}")
-        elif value is not None:
+        elif value is not None and not (isinstance(value, float) and math.isnan(value)):
             values[path] = value
 
 

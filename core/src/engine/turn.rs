@@ -705,19 +705,13 @@ impl Engine {
             (Outcome::Value(value), Some(_)) => {
                 self.stack.push(Work::behind(id, stage, item.with(value)));
             }
-            (Outcome::Key(key, per_device), _) => {
-                if let Some(key) = key.key() {
-                    item.regroup(key, per_device);
-                    self.stack.push(Work::behind(id, stage, item));
-                } else {
+            (Outcome::Key(key, per_device), _) => match item.regroup(&key, per_device) {
+                Ok(()) => self.stack.push(Work::behind(id, stage, item)),
+                Err(fault) => {
                     self.pass_failure(id, (stage, 0), &item.position());
-                    self.fail_at(
-                        id,
-                        stage,
-                        "the partition key is not a text, int, float or bool".into(),
-                    );
+                    self.fail_at(id, stage, fault.into());
                 }
-            }
+            },
             (Outcome::Time(time), _) => {
                 item.time = time;
                 self.stack.push(Work::behind(id, stage, item));

@@ -711,12 +711,9 @@ fn outcome_of(mut item: Item, outcome: Outcome, mut emit: impl FnMut(Item)) -> O
                 emit(item.clone().with(value));
             }
         }
-        Outcome::Key(key, per_device) => match key.key() {
-            Some(key) => {
-                item.regroup(key, per_device);
-                emit(item);
-            }
-            None => return Some("the partition key is not a text, int, float or bool".into()),
+        Outcome::Key(key, per_device) => match item.regroup(&key, per_device) {
+            Ok(()) => emit(item),
+            Err(fault) => return Some(fault.into()),
         },
         Outcome::Time(time) => {
             item.time = time;

@@ -1,9 +1,9 @@
-//! Aggregates over the items of one list. As in aggregates over events, NaN is a missing value and is left out.
+//! Aggregates over the items of one list. As in aggregates over events, None and NaN are left out, and a bool is 0 or 1.
 
 use super::document::{BYTES_MAX, TOO_LARGE, items};
 use super::functions::{text, to_text};
-use super::ops::whole;
-use super::{Fault, Op};
+use super::ops::{number, whole};
+use super::{Fault, NULL, Op};
 use crate::number::Number;
 use crate::value::Value;
 
@@ -12,13 +12,25 @@ pub(super) const RANGE: Fault = "a result beyond the range of floats";
 /// 2^64. No list has that many items, so a sum of numbers that were divided by it is in range.
 const SCALE: f64 = 18_446_744_073_709_551_616.0;
 
-fn numbers(list: &Value) -> Result<Vec<Number>, Fault> {
-    let all: Option<Vec<_>> = items(list)?.iter().map(Value::numeric).collect();
-    let mut all = all.ok_or("an item of the list is not a number")?;
-    if !all.iter().all(|number| number.is_nan()) {
-        all.retain(|number| !number.is_nan());
+/// Return the numbers of a list without the missing ones, and the first missing item.
+fn split(list: &Value) -> Result<(Vec<Number>, Option<Value>), Fault> {
+    let (mut numbers, mut missing) = (Vec::new(), None);
+    for item in items(list)? {
+        if item.is_missing() {
+            missing.get_or_insert(item);
+        } else {
+            numbers.push(number(&item).ok_or("an item of the list is not a number")?);
+        }
     }
-    Ok(all)
+    Ok((numbers, missing))
+}
+
+/// Return the numbers for an aggregate that needs one. If all items are missing, so is its result.
+fn numbers(list: &Value) -> Result<Vec<Number>, Fault> {
+    match split(list)? {
+        (numbers, Some(missing)) if numbers.is_empty() => Ok(vec![missing.numeric().ok_or(NULL)?]),
+        (numbers, _) => Ok(numbers),
+    }
 }
 
 /// Return the float nearest to the exact sum (Shewchuk, "Adaptive Precision Floating-Point Arithmetic", 1997). None if
@@ -74,7 +86,7 @@ fn share(numbers: &[Number], count: usize) -> Result<f64, Fault> {
 }
 
 pub(super) fn sum(args: &[Value]) -> Result<Value, Fault> {
-    let numbers = numbers(&args[0])?;
+    let (numbers, _) = split(&args[0])?;
     let int = |number: &Number| match number {
         Number::Int(int) => Some(i128::from(*int)),
         Number::Float(_) => None,
@@ -87,9 +99,8 @@ pub(super) fn sum(args: &[Value]) -> Result<Value, Fault> {
 
 pub(super) fn product(args: &[Value]) -> Result<Value, Fault> {
     let times = |product, number: Number| Op::Mul.two(&product, &number.into());
-    numbers(&args[0])?
-        .into_iter()
-        .try_fold(Value::Int(1), times)
+    let (numbers, _) = split(&args[0])?;
+    numbers.into_iter().try_fold(Value::Int(1), times)
 }
 
 pub(super) fn extreme(list: &Value, op: Op) -> Result<Value, Fault> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::{Fault, plain};
+use super::{Fault, plain, unfit};
 use crate::payload::Payload;
 use crate::value::Value;
 
@@ -68,7 +68,7 @@ pub(crate) fn items(list: &Value) -> Result<Vec<Value>, Fault> {
     let raw: Option<Vec<&RawValue>> =
         json_of(list).and_then(|text| serde_json::from_slice(text).ok());
     Ok(raw
-        .ok_or("the value is not a list")?
+        .ok_or_else(|| unfit(list, "the value is not a list"))?
         .into_iter()
         .map(read)
         .collect())
@@ -83,7 +83,7 @@ pub(crate) fn fields(object: &Value) -> Result<Fields, Fault> {
     };
     json_of(object)
         .and_then(read)
-        .ok_or("the value is not an object")
+        .ok_or_else(|| unfit(object, "the value is not an object"))
 }
 
 /// Return one field of an object, if it is there.

@@ -6,7 +6,7 @@ use super::document::{self, fields, items, type_of};
 use super::meter::{count_values, size};
 use super::ops::equal;
 use super::rounding::{self, Mode};
-use super::{Fault, MISSING, Op, aggregates, plain, strings};
+use super::{Fault, MISSING, Op, aggregates, plain, strings, unfit};
 use crate::number::Number;
 use crate::payload::Payload;
 use crate::value::Value;
@@ -54,7 +54,10 @@ pub(super) fn named(name: &str) -> Option<(RangeInclusive<usize>, Function)> {
         "to_float" => (1..=1, to_float),
         "to_ns" => (1..=1, to_ns),
         "to_bool" => (1..=1, to_bool),
-        "to_text" => (1..=1, to_text),
+        "to_text" => (1..=1, |a| match a[0] {
+            Value::None => Ok(Value::None),
+            _ => to_text(a),
+        }),
         "to_json" => (1..=1, to_json),
         "from_json" => (1..=1, from_json),
         "type_of" => (1..=1, |a| Ok(Value::text(type_of(&a[0])))),
@@ -97,13 +100,13 @@ pub(super) fn cost(name: &str) -> Option<Cost> {
 }
 
 pub(super) fn number(value: &Value) -> Result<Number, Fault> {
-    super::ops::number(value).ok_or("the value is not a number")
+    super::ops::number(value).ok_or_else(|| unfit(value, "the value is not a number"))
 }
 
 pub(crate) fn text(value: &Value) -> Result<&str, Fault> {
     match value {
         Value::Str(text) => Ok(text),
-        _ => Err("the value is not a text"),
+        _ => Err(unfit(value, "the value is not a text")),
     }
 }
 
@@ -112,7 +115,7 @@ pub(crate) fn bytes(value: &Value) -> Result<&[u8], Fault> {
     match value {
         Value::Bytes(bytes) => Ok(bytes),
         Value::Str(text) => Ok(text.as_bytes()),
-        _ => Err("the value is neither bytes nor a text"),
+        _ => Err(unfit(value, "the value is neither bytes nor a text")),
     }
 }
 
@@ -139,7 +142,7 @@ fn length(value: &Value) -> Result<usize, Fault> {
         (Value::Bytes(bytes), _) => Ok(bytes.len()),
         (_, "list") => Ok(items(value)?.len()),
         (_, "object") => Ok(fields(value)?.len()),
-        _ => Err("the value has no length"),
+        _ => Err(unfit(value, "the value has no length")),
     }
 }
 
@@ -247,7 +250,7 @@ fn get(args: &[Value]) -> Result<Value, Fault> {
                     .and_then(|place| items.nth_back(place)),
             }
         }
-        _ => return Err("an index is neither a text nor an int"),
+        index => return Err(unfit(index, "an index is neither a text nor an int")),
     };
     found.ok_or(MISSING)
 }

@@ -1,8 +1,11 @@
 //! Expressions over items: arithmetic, comparisons, logic and functions, evaluated without the Python interpreter.
 //!
 //! The results are exactly those of the same expression in Python. If Python would raise an exception, the item fails.
-//! It also fails if the result is an int beyond 64 bits or a complex number, so a result is never wrong. The only
-//! difference is `&`, `|` and `~`: they mean `and`, `or` and `not`, and require bools.
+//! It also fails if the result is an int beyond 64 bits or a complex number, so a result is never wrong. There are
+//! two differences:
+//! - `&`, `|` and `~` mean `and`, `or` and `not`, and require bools.
+//! - None is the null of SQL: an operation with it gives None, and as a condition it does not hold. Only `==` and `!=`
+//!   compare it like any value. An operand that is an absent field is None.
 
 mod aggregates;
 mod column;
@@ -20,6 +23,7 @@ use std::sync::Arc;
 use serde_json::Value as Config;
 
 use crate::key;
+use crate::number::Number;
 use crate::operator::{BuildError, Item};
 use crate::value::Value;
 pub use functions::{Cost, Function};
@@ -38,6 +42,9 @@ pub type Fault = &'static str;
 /// The fault of a path that leads nowhere. `exists` and some templates handle it.
 pub(crate) const MISSING: Fault = "the field or item is missing";
 
+/// The fault of a function that needs a value. In an expression, its result is None.
+const NULL: Fault = "the value is null";
+
 const NO_PAYLOAD: Fault =
     "the expression needs a payload that is not here; only a Python function fetches a lazy one";
 
@@ -46,6 +53,22 @@ const NO_FIELDS: Fault = "the value has no fields";
 /// Whether a fault means that a field is not there.
 pub(crate) fn is_absent(fault: Fault) -> bool {
     matches!(fault, MISSING | NO_FIELDS)
+}
+
+/// Return the fault of a value that does not have the required type.
+fn unfit(value: &Value, fault: Fault) -> Fault {
+    match value {
+        Value::None => NULL,
+        _ => fault,
+    }
+}
+
+/// What an operand is if it reads a field that is not there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Absent {
+    IsNull,
+    /// The whole expression is missing. That is how a decoder recognizes a partial update.
+    Propagates,
 }
 
 /// A compiled expression.
@@ -77,6 +100,8 @@ pub enum Expr {
     IfElse(Box<[Expr; 3]>),
     /// Whether all fields that an expression reads are there.
     Exists(Box<Expr>),
+    /// An expression that fails unless they are.
+    Required(Box<Expr>),
     /// The first alternative that is neither missing nor None, or else the last.
     Coalesce(Vec<Expr>),
     /// An object, from names and values in turn, without the values that are missing. It is missing if all are.
@@ -186,6 +211,7 @@ impl Expr {
                 Some(Self::PartialObject(args))
             }
             ("exists", _) if args.len() == 1 => args.pop().map(Box::new).map(Self::Exists),
+            ("required", _) if args.len() == 1 => args.pop().map(Box::new).map(Self::Required),
             _ => {
                 let (takes, function) = functions::named(name)?;
                 takes
@@ -198,21 +224,49 @@ impl Expr {
         }
     }
 
-    /// Evaluate the expression for an item.
+    /// Evaluate the expression for an item. It is `MISSING` if it only selects a field that is not there.
     pub fn eval(&self, item: &Item) -> Result<Value, Fault> {
-        self.eval_with(item, &Unlimited)
+        self.metered(item, &Unlimited, Absent::IsNull)
     }
 
-    /// Like `eval`, but a meter accounts for each step, and may stop the evaluation.
+    /// Like `eval`, but such a field is None.
+    pub fn nullable(&self, item: &Item) -> Result<Value, Fault> {
+        self.operand(item, &Unlimited, Absent::IsNull)
+    }
+
+    /// Evaluate the expression as the input of a stage that needs numbers. A bool is 0 or 1, and None is NaN.
+    #[inline]
+    pub fn quantity(&self, item: &Item) -> Result<Number, Fault> {
+        match self.nullable(item)? {
+            Value::None => Ok(Number::Float(f64::NAN)),
+            value => functions::number(&value),
+        }
+    }
+
+    /// Like `eval`, for a decoder: any field that is not there makes it `MISSING`. A meter accounts for each step, and
+    /// may stop the evaluation.
     #[inline]
     pub(crate) fn eval_with(&self, item: &Item, meter: &impl Meter) -> Result<Value, Fault> {
-        let result = self.evaluate(item, meter);
+        self.metered(item, meter, Absent::Propagates)
+    }
+
+    #[inline]
+    fn metered(&self, item: &Item, meter: &impl Meter, absent: Absent) -> Result<Value, Fault> {
+        let result = self.evaluate(item, meter, absent);
         meter.step(self, item, result.as_ref().ok())?;
         result
     }
 
-    fn evaluate(&self, item: &Item, meter: &impl Meter) -> Result<Value, Fault> {
-        let eval = |operand: &Self| operand.eval_with(item, meter);
+    #[inline]
+    fn operand(&self, item: &Item, meter: &impl Meter, absent: Absent) -> Result<Value, Fault> {
+        match self.metered(item, meter, absent) {
+            Err(MISSING) if absent == Absent::IsNull => Ok(Value::None),
+            result => result,
+        }
+    }
+
+    fn evaluate(&self, item: &Item, meter: &impl Meter, absent: Absent) -> Result<Value, Fault> {
+        let eval = |operand: &Self| operand.operand(item, meter, absent);
         let eval_all = |args: &[Self]| args.iter().map(eval).collect::<Result<Vec<_>, _>>();
         match self {
             Self::Literal(value) => Ok(value.clone()),
@@ -224,6 +278,7 @@ impl Expr {
                 Value::Encoded(text, _, true) | Value::Json(text) => json::find(text, path),
                 Value::List(values) => pick(values, path),
                 Value::Object(object) => object.part(path).cloned().ok_or(MISSING),
+                Value::None => Err(MISSING),
                 _ => Err(NO_FIELDS),
             },
             Self::Key => Ok(key::key(&item.key).map_or(Value::None, Value::Str)),
@@ -236,31 +291,34 @@ impl Expr {
             Self::Labels => Ok(Value::List(
                 item.labels.iter().cloned().map(Value::Str).collect(),
             )),
-            Self::Call(function, args) => match args.as_slice() {
+            Self::Call(function, args) => or_null(match args.as_slice() {
                 [one] => function(&[eval(one)?]),
                 _ => function(&eval_all(args)?),
-            },
+            }),
             Self::CostlyCall(function, cost, args) => {
                 let args = eval_all(args)?;
                 meter.reserve(|| cost(&args))?;
-                function(&args)
+                or_null(function(&args))
             }
-            Self::IfElse(args) => eval(
-                &args[if args[0].holds_with(item, meter)? {
-                    1
-                } else {
-                    2
-                }],
-            ),
-            Self::Exists(field) => match eval(field) {
+            Self::IfElse(args) => {
+                let holds = args[0].condition(item, meter, absent)? == Some(true);
+                eval(&args[if holds { 1 } else { 2 }])
+            }
+            Self::Exists(field) => match field.eval_with(item, meter) {
                 Err(MISSING | NO_FIELDS) => Ok(Value::Bool(false)),
                 found => found.map(|_| Value::Bool(true)),
             },
-            Self::Coalesce(args) => coalesce(args, item, meter),
+            Self::Required(field) => match field.eval_with(item, meter) {
+                Err(MISSING) => Err("a required field or item is missing"),
+                found => found,
+            },
+            Self::Coalesce(args) => coalesce(args, eval),
             Self::PartialObject(args) => partial_object(args, item, meter),
-            Self::Parse(text, parser) => parser.parse(&eval(text)?, item.time, meter),
-            Self::Apply(Op::And, args) => short(args, item, meter, false),
-            Self::Apply(Op::Or, args) => short(args, item, meter, true),
+            Self::Parse(text, parser) => or_null(parser.parse(&eval(text)?, item.time, meter)),
+            Self::Apply(op @ (Op::And | Op::Or), args) => {
+                let conditions = args.iter().map(|arg| arg.condition(item, meter, absent));
+                short(conditions, *op == Op::Or)
+            }
             Self::Apply(op, args) => match args.as_slice() {
                 [one] => op.one(&eval(one)?),
                 [left, right] => op.two(&eval(left)?, &eval(right)?),
@@ -271,20 +329,33 @@ impl Expr {
 
     /// Whether the expression is true for an item.
     pub fn holds(&self, item: &Item) -> Result<bool, Fault> {
-        self.holds_with(item, &Unlimited)
+        Ok(self.condition(item, &Unlimited, Absent::IsNull)? == Some(true))
     }
 
-    /// Like `holds`, with a meter.
+    /// Like `holds`, as `eval_with` evaluates it.
     pub(crate) fn holds_with(&self, item: &Item, meter: &impl Meter) -> Result<bool, Fault> {
+        Ok(self.condition(item, meter, Absent::Propagates)? == Some(true))
+    }
+
+    /// Evaluate a condition, which may be None.
+    fn condition(
+        &self,
+        item: &Item,
+        meter: &impl Meter,
+        absent: Absent,
+    ) -> Result<Option<bool>, Fault> {
         // Most filters compare numbers. That needs no intermediate value.
         if let Self::Apply(op, args) = self
             && let [left, right] = args.as_slice()
             && let (Some(left), Some(right)) = (left.number(item), right.number(item))
             && let Some(truth) = op.compare(left, right)
         {
-            return Ok(truth);
+            return Ok(Some(truth));
         }
-        truth(&self.eval_with(item, meter)?)
+        match self.operand(item, meter, absent)? {
+            Value::None => Ok(None),
+            value => truth(&value).map(Some),
+        }
     }
 
     /// Evaluate the expression as a float. Returns None if that needs the general method.
@@ -366,6 +437,7 @@ fn pick(values: &[Value], path: &[PathSegment]) -> Result<Value, Fault> {
                     json::find(text, rest)
                 }
                 (false, Value::Object(object)) => object.part(rest).cloned().ok_or(MISSING),
+                (false, Value::None) => Err(MISSING),
                 (false, _) => Err(NO_FIELDS),
             }
         }
@@ -373,18 +445,27 @@ fn pick(values: &[Value], path: &[PathSegment]) -> Result<Value, Fault> {
     }
 }
 
-/// Return a bool. Any other value is a fault, so that `1` is not accepted as a condition by mistake.
+/// Whether a condition holds. A value other than a bool or None is a fault, so that `1` is not accepted by mistake.
 pub(crate) fn truth(value: &Value) -> Result<bool, Fault> {
     match value {
         Value::Bool(truth) => Ok(*truth),
+        Value::None => Ok(false),
         _ => Err("the condition is not a bool"),
     }
 }
 
-fn coalesce(args: &[Expr], item: &Item, meter: &impl Meter) -> Result<Value, Fault> {
+#[inline]
+fn or_null(result: Result<Value, Fault>) -> Result<Value, Fault> {
+    match result {
+        Err(NULL) => Ok(Value::None),
+        result => result,
+    }
+}
+
+fn coalesce(args: &[Expr], eval: impl Fn(&Expr) -> Result<Value, Fault>) -> Result<Value, Fault> {
     let mut result = Err(MISSING);
     for arg in args {
-        result = arg.eval_with(item, meter);
+        result = eval(arg);
         if !matches!(result, Ok(Value::None) | Err(MISSING | NO_FIELDS)) {
             break;
         }
@@ -406,11 +487,18 @@ fn partial_object(args: &[Expr], item: &Item, meter: &impl Meter) -> Result<Valu
     functions::object(&present)
 }
 
-fn short(args: &[Expr], item: &Item, meter: &impl Meter, ends: bool) -> Result<Value, Fault> {
-    for arg in args {
-        if arg.holds_with(item, meter)? == ends {
-            return Ok(Value::Bool(ends));
+/// Return `ends` if any condition is that. Otherwise one that is None makes the result None.
+fn short(
+    conditions: impl Iterator<Item = Result<Option<bool>, Fault>>,
+    ends: bool,
+) -> Result<Value, Fault> {
+    let mut result = Value::Bool(!ends);
+    for condition in conditions {
+        match condition? {
+            Some(truth) if truth == ends => return Ok(Value::Bool(ends)),
+            Some(_) => {}
+            None => result = Value::None,
         }
     }
-    Ok(Value::Bool(!ends))
+    Ok(result)
 }

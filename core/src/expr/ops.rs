@@ -87,6 +87,7 @@ impl Op {
 
     pub(super) fn one(self, value: &Value) -> Result<Value, Fault> {
         match (self, number(value)) {
+            (_, None) if matches!(value, Value::None) => Ok(Value::None),
             (Self::Not, _) => Ok(Value::Bool(!truth(value)?)),
             (Self::Neg, Some(Number::Int(int))) => whole(-i128::from(int)),
             (Self::Neg, Some(Number::Float(float))) => Ok(Value::Float(-float)),
@@ -97,6 +98,9 @@ impl Op {
     }
 
     pub(super) fn two(self, left: &Value, right: &Value) -> Result<Value, Fault> {
+        if let (Value::None, other) | (other, Value::None) = (left, right) {
+            return self.with_null(other);
+        }
         if let Some(truth) = self.ordered(left, right)? {
             return Ok(Value::Bool(truth));
         }
@@ -118,6 +122,16 @@ impl Op {
                 }
                 _ => Err(KINDS),
             },
+        }
+    }
+
+    /// Return the result for None and another operand. `min` and `max` leave None out, as aggregates do.
+    fn with_null(self, other: &Value) -> Result<Value, Fault> {
+        match (self, matches!(other, Value::None)) {
+            (Self::Eq, is_null) => Ok(Value::Bool(is_null)),
+            (Self::Ne, is_null) => Ok(Value::Bool(!is_null)),
+            (Self::Min | Self::Max, false) => number(other).map(|_| other.clone()).ok_or(KINDS),
+            _ => Ok(Value::None),
         }
     }
 

@@ -4,13 +4,13 @@ use data_encoding::{BASE64_NOPAD, BASE64URL_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE
 
 use super::document::{BYTES_MAX, TOO_LARGE, items, list};
 use super::functions::{bytes, text};
-use super::{Fault, ops};
+use super::{Fault, ops, unfit};
 use crate::value::Value;
 
 fn int(value: &Value) -> Result<i64, Fault> {
     match value {
         Value::Int(int) => Ok(*int),
-        _ => Err("the value is not an int"),
+        _ => Err(unfit(value, "the value is not an int")),
     }
 }
 

@@ -1,11 +1,9 @@
 //! `map`, `filter`, `key` and `rolling`: expressions and aggregates for each item.
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::fold::{Aggregate, Fold};
+use super::fold::{Aggregate, Fold, Missing};
 use super::keyed::{Keyed, keys_default};
 use super::trail::Trail;
 use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, StateGaps, Table, config};
@@ -26,7 +24,14 @@ fn compile(with: &Config) -> Result<Expr, BuildError> {
     Expr::compile(&config::<OfExpr>(with)?.expr)
 }
 
-struct Map(Expr);
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Map {
+    expr: Expr,
+    #[serde(default)]
+    missing: Missing,
+}
+
 struct Filter(Expr);
 
 #[derive(Deserialize)]
@@ -39,7 +44,7 @@ struct Key {
 }
 
 pub(super) fn map(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
-    Ok(Box::new(Map(compile(with)?)))
+    Ok(Box::new(config::<Map>(with)?))
 }
 
 pub(super) fn filter(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -50,9 +55,19 @@ pub(super) fn key(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     Ok(Box::new(config::<Key>(with)?))
 }
 
+impl Map {
+    #[inline]
+    fn value(&self, item: &Item) -> Result<Value, Fault> {
+        match self.expr.value(item) {
+            Ok(Value::None) if self.missing == Missing::Nan => Ok(Value::Float(f64::NAN)),
+            result => result,
+        }
+    }
+}
+
 impl Operator for Map {
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
-        match self.0.value(&item) {
+        match self.value(&item) {
             Ok(value) => {
                 item.value = value;
                 out.emit(item);
@@ -62,13 +77,13 @@ impl Operator for Map {
     }
 
     fn on_chunk(&mut self, _port: usize, mut chunk: Chunk, _out: &mut Out) -> Ran {
-        if let Some(column) = self.0.column(&chunk) {
+        if let Some(column) = self.expr.column(&chunk) {
             chunk.values = column;
             return Ran::Done(chunk);
         }
         let mut values = Vec::with_capacity(chunk.len());
         let picks = each(&chunk, |item| {
-            values.push(self.0.value(item)?);
+            values.push(self.value(item)?);
             Ok(true)
         });
         let Some(picks) = picks else {
@@ -120,19 +135,21 @@ fn each(chunk: &Chunk, mut holds: impl FnMut(&Item) -> Result<bool, Fault>) -> O
 }
 
 /// Return the full key of an item whose key is the value of an expression.
-fn full_key(by: &Expr, item: &Item, per_device: bool) -> Result<Arc<str>, Fault> {
-    let key = by.eval(item)?.key();
-    let key = key.ok_or("the partition key is not a text, int, float or bool")?;
-    Ok(match by {
-        Expr::FullKey => key,
-        _ => item.regrouped(key, per_device),
-    })
+fn full_key(by: &Expr, item: &Item, per_device: bool) -> Result<FullKey, Fault> {
+    match by {
+        Expr::FullKey => Ok(item.key.clone()),
+        _ => item.regrouped(&by.nullable(item)?, per_device),
+    }
 }
 
 /// Give an item the key of an expression.
 pub(super) fn set_key(by: &Expr, item: &mut Item, per_device: bool) -> Result<(), Fault> {
-    item.key = Some(full_key(by, item, per_device)?);
-    if !matches!(by, Expr::Device | Expr::FullKey) {
+    item.key = full_key(by, item, per_device)?;
+    let keeps_origin = match by {
+        Expr::Device => item.key.is_some(),
+        _ => matches!(by, Expr::FullKey),
+    };
+    if !keeps_origin {
         let record = &mut **item;
         record.origin.share(record.key.as_deref(), per_device);
     }
@@ -154,7 +171,7 @@ impl Operator for Key {
         chunk.common.origin.share(None, false);
         let mut keys = Vec::with_capacity(chunk.len());
         let picks = each(&chunk, |item| {
-            keys.push(full_key(&self.expr, item, self.per_device)?);
+            keys.push(full_key(&self.expr, item, false)?.ok_or("a column of keys has no null")?);
             Ok(true)
         });
         let Some(picks) = picks else {
@@ -186,27 +203,19 @@ impl Keys {
 
     /// Return the key that `set` gives an item. None if its expression fails.
     pub(super) fn key_of(&self, port: usize, item: &Item) -> FullKey {
-        let by = self.0.get(port);
-        by.map_or_else(|| item.key.clone(), |by| full_key(by, item, false).ok())
+        self.checked_key_of(port, item).ok().flatten()
     }
 
     /// Like `key_of`, but it fails where `set` does.
-    ///
-    /// * `is_optional`: whether the value None is the absence of a key
-    pub(super) fn checked_key_of(
-        &self,
-        port: usize,
-        item: &Item,
-        is_optional: bool,
-    ) -> Result<FullKey, Fault> {
-        let Some(by) = self.0.get(port) else {
-            return Ok(item.key.clone());
-        };
-        match full_key(by, item, false) {
-            Err(_) if self.are_own() => Ok(None),
-            Err(_) if is_optional && matches!(by.eval(item), Ok(Value::None)) => Ok(None),
-            result => result.map(Some),
-        }
+    pub(super) fn checked_key_of(&self, port: usize, item: &Item) -> Result<FullKey, Fault> {
+        let by = self.0.get(port);
+        by.map_or_else(|| Ok(item.key.clone()), |by| full_key(by, item, false))
+    }
+
+    /// Whether a key that it has given is null, which matches nothing in a join.
+    #[inline]
+    pub(super) fn is_null(&self, key: &FullKey) -> bool {
+        key.is_none() && !self.are_own()
     }
 
     /// Whether each expression is the key or the full key of its item. The absence of a key is then one key.
@@ -224,19 +233,7 @@ impl Keys {
 
     /// Set the key of an item from this input.
     pub(super) fn set(&self, port: usize, item: &mut Item) -> Result<(), Fault> {
-        let Some(by) = self.0.get(port) else {
-            return Ok(());
-        };
-        match set_key(by, item, false) {
-            Err(_) if self.are_own() => {
-                if matches!(by, Expr::Key) {
-                    item.key = None;
-                    item.origin.share(None, false);
-                }
-                Ok(())
-            }
-            result => result,
-        }
+        (self.0.get(port)).map_or(Ok(()), |by| set_key(by, item, false))
     }
 }
 
@@ -316,8 +313,8 @@ impl Operator for Rolling {
             state.taints |= item.taints;
             item.mark(state.taints);
         }
-        match state.fold.value(&self.aggregate) {
-            Ok(value) => item.value = value.into(),
+        match state.fold.result(&self.aggregate) {
+            Ok(value) => item.value = value,
             Err(fault) => return out.fail(fault),
         }
         item.mark(std::mem::take(&mut entry.mark));

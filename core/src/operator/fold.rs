@@ -1,8 +1,8 @@
 //! Aggregates over numbers: over all items, over the last ones, or over those of a window.
 //!
-//! NaN stands for a missing number and is ignored. If all numbers are NaN, the result is NaN. Infinities are numbers
-//! and follow IEEE 754. A result depends only on the numbers in its window. Ints stay exact: their sum, minimum,
-//! maximum, first and last are ints.
+//! NaN stands for a missing number, also for None and an absent field, and is ignored. Without numbers, a count and a sum
+//! are 0, and other results are None or NaN. Infinities are numbers and follow IEEE 754. A result depends only on the
+//! numbers in its window. Ints stay exact: their sum, minimum, maximum, first and last are ints.
 
 mod parts;
 mod running;
@@ -21,6 +21,9 @@ use crate::value::Value;
 use parts::{Part, Pick, Spread, Total};
 pub(super) use running::Running;
 use sliding::Sliding;
+
+const NEEDS_WINDOW: Fault =
+    "the value is not a number; first and last take other values only in a window";
 
 /// What an aggregate computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -48,6 +51,29 @@ struct Settings {
     q: Option<f64>,
     #[serde(default)]
     alpha: Option<f64>,
+    #[serde(default)]
+    missing: Missing,
+}
+
+/// What a stage emits for a result that has no value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Missing {
+    #[default]
+    Null,
+    /// For a plain float, which cannot be null.
+    Nan,
+}
+
+impl Missing {
+    /// Return the result for a number.
+    #[inline]
+    pub(super) fn result(self, number: Number) -> Value {
+        if self == Self::Null && number.is_nan() {
+            return Value::None;
+        }
+        number.into()
+    }
 }
 
 /// A compiled aggregate: what to compute, and the expression that gives the number of an item.
@@ -56,12 +82,22 @@ pub struct Aggregate {
     what: What,
     of: Expr,
     parameter: f64,
+    /// Whether it counts the values that are not missing, as the sum of 1 for each.
+    counts_values: bool,
+    missing: Missing,
 }
 
 impl Aggregate {
     /// Compile `{"what": "mean", "of": EXPRESSION, "q": 0.9, "alpha": 0.1}`.
     pub fn compile(form: &Config) -> Result<Self, BuildError> {
-        let Settings { what, of, q, alpha } = config(form)?;
+        let Settings {
+            what,
+            of,
+            q,
+            alpha,
+            missing,
+        } = config(form)?;
+        let counts_values = what == What::Count && of.is_some();
         let within = |given: Option<f64>, name: &str| match given {
             Some(share) if (0.0..=1.0).contains(&share) => Ok(share),
             _ => Err(BuildError(format!("{name} must be between 0 and 1"))),
@@ -73,15 +109,22 @@ impl Aggregate {
         };
         let of = of.map_or(Ok(Expr::Value), |of| Expr::compile(&of))?;
         Ok(Self {
-            what,
+            what: if counts_values { What::Sum } else { what },
             of,
             parameter,
+            counts_values,
+            missing,
         })
     }
 
-    /// Whether it is a sum.
-    pub(super) fn is_sum(&self) -> bool {
-        self.what == What::Sum
+    /// Whether it is `first` or `last`, which take any value in a window.
+    pub(super) fn is_positional(&self) -> bool {
+        matches!(self.what, What::First | What::Last)
+    }
+
+    /// For those: whether a value with this time replaces one that has arrived before it.
+    pub(super) fn replaces(&self, known: i64, time: i64) -> bool {
+        (time < known) == (self.what == What::First)
     }
 
     /// Whether the aggregate has to store every number.
@@ -99,20 +142,39 @@ impl Aggregate {
         if self.what == What::Count {
             return Ok(Number::Int(0));
         }
+        if self.counts_values {
+            let is_there = !self.of.nullable(item)?.is_missing();
+            return Ok(Number::Int(is_there.into()));
+        }
         match self.of.number(item) {
             Some(float) => Ok(Number::Float(float)),
-            None => self
-                .of
-                .eval(item)?
-                .numeric()
-                .ok_or("the value is not a number"),
+            None if self.is_positional() => self.input(item)?.numeric().ok_or(NEEDS_WINDOW),
+            None => self.of.quantity(item),
         }
+    }
+
+    /// Like `number`, for a window, in which `first` and `last` take any value.
+    pub(super) fn input(&self, item: &Item) -> Result<Value, Fault> {
+        if !self.is_positional() {
+            return self.number(item).map(Value::from);
+        }
+        let value = self.of.nullable(item)?;
+        Ok(match (value.numeric(), &self.of) {
+            (Some(number), _) => number.into(),
+            _ if value.is_missing() => Value::Float(f64::NAN),
+            // It keeps its schema.
+            (None, Expr::Value) => item.value.clone(),
+            (None, _) => value,
+        })
     }
 
     /// Return the numbers of a chunk. None if they must be computed for single items.
     pub(super) fn numbers(&self, chunk: &Chunk) -> Option<Numbers> {
         if self.what == What::Count {
             return Some(Numbers::Ints(vec![0; chunk.len()]));
+        }
+        if self.counts_values {
+            return None;
         }
         if let (Expr::Value, Column::Ints(ints)) = (&self.of, &chunk.values) {
             return Some(Numbers::Ints(ints.clone()));
@@ -121,26 +183,22 @@ impl Aggregate {
         Some(Numbers::Floats(floats.each(chunk.len())))
     }
 
-    /// Compute the result over stored numbers. Without numbers, a count and a sum are 0, and everything else is None.
+    /// Compute the result over stored numbers.
     pub fn over(&self, numbers: impl Iterator<Item = Number>) -> Result<Value, Fault> {
-        let mut numbers = numbers.peekable();
-        if numbers.peek().is_none() {
-            let counts = matches!(self.what, What::Count | What::Sum);
-            return Ok(if counts { Value::Int(0) } else { Value::None });
-        }
+        let result = |number| self.missing.result(number);
         if self.what == What::Quantile {
-            return Ok(Sorted::at_rest(numbers).value(self.parameter).into());
+            return Ok(result(Sorted::at_rest(numbers).value(self.parameter)));
         }
         if matches!(self.what, What::Sum | What::Mean) {
             // The same as below, but the state is chosen once, not for each number.
             let mut total = Total::default();
             let numbers = numbers.filter(|number| !number.is_nan());
             numbers.for_each(|number| total.push(self.what, number));
-            return total.value(self.what).map(Value::from);
+            return total.value(self.what).map(result);
         }
-        let mut fold = Fold::default();
+        let mut fold = Fold(State::new(self.what, usize::MAX));
         numbers.for_each(|number| fold.push(self, number, usize::MAX));
-        fold.value(self).map(Value::from)
+        fold.result(self)
     }
 }
 
@@ -236,7 +294,15 @@ impl Fold {
         self.begin(by.what, most);
         match (numbers, &mut self.0) {
             (Numbers::Floats(floats), State::Totals(totals)) if by.what == What::Mean => {
-                (Column::Floats(totals.means(floats, most)), Vec::new())
+                let means = totals.means(floats, most);
+                if by.missing == Missing::Nan || !means.iter().any(|mean| mean.is_nan()) {
+                    return (Column::Floats(means), Vec::new());
+                }
+                let result = |mean| by.missing.result(Number::Float(mean));
+                (
+                    Column::Values(means.into_iter().map(result).collect()),
+                    Vec::new(),
+                )
             }
             (Numbers::Floats(floats), _) => {
                 self.each(by, floats.iter().copied().map(Number::Float), most)
@@ -256,10 +322,12 @@ impl Fold {
         for (row, number) in (0..).zip(numbers) {
             self.push(by, number, most);
             match self.value(by) {
-                Ok(Number::Float(float)) if values.is_empty() => floats.push(float),
+                Ok(Number::Float(float)) if values.is_empty() && !float.is_nan() => {
+                    floats.push(float);
+                }
                 Ok(number) => {
                     values.extend(floats.drain(..).map(Value::Float));
-                    values.push(number.into());
+                    values.push(by.missing.result(number));
                 }
                 Err(fault) => faults.push((row, fault)),
             }
@@ -270,8 +338,13 @@ impl Fold {
         (Column::of(values), faults)
     }
 
-    /// Return the current value. An int beyond 64 bits is a fault.
-    pub fn value(&self, by: &Aggregate) -> Result<Number, Fault> {
+    /// Return the current result. An int beyond 64 bits is a fault.
+    #[inline]
+    pub fn result(&self, by: &Aggregate) -> Result<Value, Fault> {
+        Ok(by.missing.result(self.value(by)?))
+    }
+
+    fn value(&self, by: &Aggregate) -> Result<Number, Fault> {
         match &self.0 {
             State::Count(count) => Ok(Number::Int(count.cast_signed())),
             State::Total(total) => total.value(by.what),

@@ -1,6 +1,7 @@
 //! `join_latest` by expressions: a foreign-key join. The first input is a table whose rows refer to rows of the others.
 //!
 //! Its rows are kept by their own keys, which the results have, too. A row without a key has the key that it refers to.
+//! A row that refers to null has no result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,6 +96,7 @@ impl Operator for ForeignKey {
         match self.by.set(port, &mut item) {
             Err(fault) => out.fail(fault),
             Ok(()) if port == 0 => self.set_row(own.or_else(|| item.key.clone()), item, out),
+            Ok(()) if self.by.is_null(&item.key) => {}
             Ok(()) => self.set_referred(port, item, out),
         }
         // If another input changes in the same turn, a result now would contain only half of the change.

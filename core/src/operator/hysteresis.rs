@@ -63,9 +63,13 @@ pub(super) fn check_limits(low: f64, high: f64) -> Result<(), BuildError> {
     Ok(())
 }
 
-/// Return the number of an item that is compared with the limits.
-pub(super) fn number_of(of: &Expr, item: &Item) -> Result<f64, Fault> {
-    of.value(item)?.number().ok_or("the value is not a number")
+/// Return the number of an item that is compared with the limits. None if it is missing, which changes nothing.
+pub(super) fn number_of(of: &Expr, item: &Item) -> Result<Option<f64>, Fault> {
+    let number = match of.number(item) {
+        Some(number) => number,
+        None => of.quantity(item)?.float(),
+    };
+    Ok(Some(number).filter(|number| !number.is_nan()))
 }
 
 impl Operator for Hysteresis {
@@ -75,7 +79,8 @@ impl Operator for Hysteresis {
 
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         let number = match number_of(&self.of, &item) {
-            Ok(number) => number,
+            Ok(Some(number)) => number,
+            Ok(None) => return,
             Err(fault) => return out.fail(fault),
         };
         self.on.charge(&item.key, &item, out);

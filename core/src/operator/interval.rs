@@ -1,6 +1,6 @@
 //! `interval_join`: emits each pair of items that have the same key, if the right one is at most `before` earlier and
 //! at most `after` later than the left one in event time. The absence of a key is one key. The stage reports a failure
-//! if only one of its inputs has had devices, or keys.
+//! if only one of its inputs has had devices, or keys. An item whose key expression is null has no match.
 //!
 //! An item is stored until no matching item can arrive in time any more, by the watermark of its key across both inputs.
 //! So no pair is missed.
@@ -197,7 +197,10 @@ impl Interval {
         let closed = (arrival.watermark).saturating_sub(self.watermarks.clock.grace);
         // The floor is the latest time of a match for an item that is no longer stored.
         let has_lost_partner = time <= arrival.floor && arrival.floor > i64::MIN;
-        if time.saturating_add(self.tolerance()) <= closed || has_lost_partner {
+        let is_null = self.by.is_null(&item.key);
+        if is_null && !(self.is_left && port == 0) {
+            out.drop(DropReason::Expired, &item);
+        } else if time.saturating_add(self.tolerance()) <= closed || has_lost_partner {
             self.state.late += 1;
             self.watermarks.lose(Cause::Late, &key, (time, time), out);
             reject(port, item, DropReason::Late, out);
@@ -205,7 +208,9 @@ impl Interval {
             self.state.duplicates += 1;
             out.drop(DropReason::Coalesced, &item);
         } else if self.has_room(&item, arrival.own_watermark, out) {
-            self.check_key_parts(port, &key, time, out);
+            if !is_null {
+                self.check_key_parts(port, &key, time, out);
+            }
             self.report_missing_part(port, &item, out);
             self.state.order += 1;
             let number = self.keys.touch_or(&key, || self.state.order).state;
@@ -260,6 +265,7 @@ impl Interval {
             _ => {}
         }
         match (key, self.index.with_key[other]) {
+            _ if !self.by.are_own() => {}
             (None, count) if count == stored => out.blame(item, ProducerFault::NoKey),
             (Some(_), 0) => {
                 self.blame_stored(other, &key::join(device, None), ProducerFault::NoKey, out);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Event, EventId, ParentRange, add_range, root_trace};
+use crate::expr::Fault;
 use crate::gap::{Cause, Gap};
 use crate::key;
 use crate::origin::{Origin, WriterId, digest};
@@ -169,18 +170,22 @@ impl Item {
             && self.origin.is_default()
     }
 
-    /// Return the full key that `key_by` gives this item. It has the item's device only with `per_device`.
-    pub fn regrouped(&self, key: Arc<str>, per_device: bool) -> Arc<str> {
-        match key::device(self.key.as_deref()).filter(|_| per_device) {
-            Some(device) => key::pair(device, &key),
-            None => key::without_device(key),
+    /// Return the full key that `key_by` gives this item for a value. None is the absence of a key. It has the item's
+    /// device only with `per_device`.
+    pub(super) fn regrouped(&self, by: &Value, per_device: bool) -> Result<key::FullKey, Fault> {
+        let key = by.key();
+        if key.is_none() && !matches!(by, Value::None) {
+            return Err("the partition key is not a text, int, float or bool");
         }
+        let device = key::device(self.key.as_deref()).filter(|_| per_device);
+        Ok(key::join(device, key))
     }
 
     /// Give the item the key that a function of `key_by` has returned.
-    pub(crate) fn regroup(&mut self, key: Arc<str>, per_device: bool) {
-        self.key = Some(self.regrouped(key, per_device));
+    pub(crate) fn regroup(&mut self, by: &Value, per_device: bool) -> Result<(), Fault> {
+        self.key = self.regrouped(by, per_device)?;
         self.0.origin.share(self.0.key.as_deref(), per_device);
+        Ok(())
     }
 
     /// Return the `cause` that the results of this item have. It is the default id if they have no parents.

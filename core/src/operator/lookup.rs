@@ -134,6 +134,9 @@ impl Lookup {
         let since = right.map_or(i64::MIN, |row| row.time.saturating_add(1));
         let is_shared = right.is_none() || !self.settings.keyed;
         let wanted = self.by.key_of(0, left);
+        if self.by.is_null(&wanted) {
+            return 0;
+        }
         let key = right
             .filter(|_| !self.settings.keyed)
             .map_or(&wanted, |row| &row.key);
@@ -150,8 +153,7 @@ impl Lookup {
     }
 
     fn left(&mut self, item: Item, out: &mut Out) {
-        let is_optional = self.settings.missing == Some(Missing::None);
-        let wanted = match self.by.checked_key_of(0, &item, is_optional) {
+        let wanted = match self.by.checked_key_of(0, &item) {
             Ok(key) => key.filter(|_| self.settings.keyed),
             Err(fault) => return out.fail(fault),
         };
@@ -162,6 +164,13 @@ impl Lookup {
                 .arrive(0, &item.key, &item, item.time, out);
             arrival.inspect(|arrival| waiting.watermarks.advance(arrival, out));
             waiting.expire(out);
+        }
+        if self.by.is_null(&wanted) {
+            // No row can match it, so it neither waits nor is a gap.
+            return match self.settings.missing {
+                Some(Missing::None) => self.emit(&item, None, 0, false, out),
+                _ => out.drop(DropReason::Expired, &item),
+            };
         }
         let mut taints = 0;
         for key in covering(&wanted) {
@@ -260,7 +269,10 @@ impl Operator for Lookup {
 
     fn preload(&mut self, mut item: Item) {
         // The replay reports a key that fails.
-        if self.settings.versioned && self.by.set(1, &mut item).is_ok() {
+        if self.settings.versioned
+            && self.by.set(1, &mut item).is_ok()
+            && !self.by.is_null(&item.key)
+        {
             self.stored.insert(self.key(&item), item);
         }
     }
@@ -277,7 +289,7 @@ impl Operator for Lookup {
             self.left(item, out);
         } else if let Err(fault) = self.by.set(port, &mut item) {
             return out.fail(fault);
-        } else {
+        } else if !self.by.is_null(&item.key) {
             self.right(&item, out);
         }
         self.pass_on(out);

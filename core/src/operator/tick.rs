@@ -153,6 +153,9 @@ impl Tick {
     fn set_key(&self, port: usize, item: &mut Item) -> Result<(), Fault> {
         let mut open = item.clone().with(item.value.open());
         self.by.set(port, &mut open)?;
+        if self.by.is_null(&open.key) {
+            return Err("the key is null, so the event has no partners");
+        }
         item.key.clone_from(&open.key);
         Ok(())
     }

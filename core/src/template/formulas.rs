@@ -43,11 +43,13 @@ impl Formulas {
     fn origin(&self, tick: &Tick) -> Result<Item, Fault> {
         let item = &tick.item;
         let key = match &self.key {
-            Some(key) => Some(
-                key.eval(item)?
-                    .key()
-                    .ok_or("the key is not a string, a number or a bool")?,
-            ),
+            Some(key) => match key.nullable(item)? {
+                Value::None => None,
+                key => Some(
+                    key.key()
+                        .ok_or("the key is not a string, a number or a bool")?,
+                ),
+            },
             None => crate::key::key(&item.key),
         };
         match self.time.as_ref().unwrap_or(&Expr::Time).eval(item)? {

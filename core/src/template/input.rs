@@ -28,7 +28,9 @@ impl Input {
         if !self.takes.is_empty() {
             let found = document::type_of(&plain(&value));
             if !self.takes.iter().any(|taken| taken == found) {
-                let (name, takes) = (&self.name, self.takes.join(" or "));
+                let named = self.takes.iter().filter(|taken| *taken != "none");
+                let takes = named.cloned().collect::<Vec<_>>().join(" or ");
+                let name = &self.name;
                 return Err(format!("the input {name} takes {takes}, not {found}"));
             }
         }

@@ -79,6 +79,7 @@ impl Tick<'_> {
             (Codec::Json, Value::Encoded(payload, _, true))
             | (Codec::Foreign, Value::Encoded(payload, ..)) => payload.clone(),
             (Codec::Json, _) => json(value)?.into(),
+            (Codec::Float, Value::None) => Payload::eight(f64::NAN.to_le_bytes()),
             (codec, _) => value
                 .encode(codec, usize::MAX)
                 .or_else(|| convert().ok()?.encode(codec, usize::MAX))

@@ -23,6 +23,7 @@ from meshfold_actors.templates.port_types import (
     values_taken,
 )
 from meshfold_actors.templates.program import Program, require
+from meshfold_actors.templates.type_check import check_types, trial_routes
 from meshfold_core.errors import SchemaMismatch, WiringError
 from meshfold_core.operators.expressions import form_of
 from meshfold_core.operators.message_fields import conversion_shape
@@ -139,6 +140,12 @@ class _Template(NativeActor):
         words = {**self._inputs, **self._outputs}
         for port in filter(known.__contains__, words):
             check_schema(f"{self.added_as}.{port}", words[port], known[port])
+        if self._program.behavior == "formulas":
+            routes = trial_routes(words, known)
+            settings = self._settings({port: own.schema for port, own in routes.items()}, wired=True)
+            check_types(
+                self.added_as, Native([Stage("template", settings)], next(iter(self._inputs))), routes
+            )
         if self._program.gathers:
             parts = {port: known[port] for port, word in self._inputs.items() if word == "any"}
             whole = gathered_schema(words["out"], parts, joined=self.wait != "any")
@@ -194,12 +201,21 @@ class _Template(NativeActor):
         passes_input = self._outputs[output] == "T" and "T" in self._inputs.values()
         return schema.kind == "json" and schema.id != schema_of(Any).id and not passes_input
 
+    def _takes(self, word: str) -> tuple[str, ...]:
+        """Arithmetic passes null on, and a gate takes it for false."""
+        taken = values_taken(word)
+        return (
+            (*taken, "none")
+            if "number" in taken and self._program.behavior in ("formulas", "gate")
+            else taken
+        )
+
     def _settings(self, schemas: Mapping[str, Schema[Any]], *, wired: bool) -> dict[str, Any]:
         """Return the configuration of the stage, for ports with these schemas."""
         program = self._program
         own = program.settings if wired or not program.unwired else {**program.settings, **program.unwired}
         inputs: dict[str, dict[str, Any]] = {
-            port: {"name": port, "takes": values_taken(word)} for port, word in self._inputs.items()
+            port: {"name": port, "takes": self._takes(word)} for port, word in self._inputs.items()
         }
         if program.behavior == "decode":
             own = {**own, "decoder": own["decoder"] | {"shape": conversion_shape(schemas["out"])}}

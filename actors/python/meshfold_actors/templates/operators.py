@@ -18,12 +18,14 @@ from meshfold_actors.templates.entry import Count, Entry, Expression, Number, Se
 from meshfold_actors.templates.native import State, members_of
 from meshfold_actors.templates.port_types import port_type
 from meshfold_actors.templates.program import record, require
+from meshfold_actors.templates.type_check import check_types, trial_routes
 from meshfold_core.durations import event_ns
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.graph import Graph
 from meshfold_core.model.arguments import reject_unused
-from meshfold_core.model.route import Route, route
+from meshfold_core.model.route import Route
 from meshfold_core.operators import expressions
+from meshfold_core.operators.declared_types import check_fields, declared_by
 from meshfold_core.operators.expression_check import path_of
 from meshfold_core.operators.expression_form import operation_of
 from meshfold_core.operators.expressions import Aggregate, expression, field, value
@@ -35,7 +37,7 @@ from meshfold_core.schema import Schema
 __all__ = ()
 
 _AGGREGATES: Final[dict[str, Callable[..., Aggregate[Any]]]] = {
-    "count": lambda of: expressions.count(),
+    "count": expressions.count,
     "sum": expressions.sum_,
     "mean": expressions.mean,
     "min": expressions.min_,
@@ -56,11 +58,13 @@ class _Operator(NamedTuple):
     :param build: appends its stages to a pipeline on the first input. It gets the route of each port
     :param result: the type of `out`, unless a connection gives it another one. None: as the catalog says
     :param aggregates: the aggregates in the result, by field. A result that is not a record has the name ""
+    :param field: the field of its input that a function reads
     """
 
     build: Callable[[Pipeline[Any], _Routes], Pipeline[Any]]
     result: Any = None
     aggregates: Mapping[str, Aggregate[Any]] = {}
+    field: str | None = None
 
 
 class _Stages(Pipeline[Any]):
@@ -92,9 +96,7 @@ class _OperatorTemplate(NativeActor):
     def _try_out(self) -> None:
         """Let the engine check the parameters."""
         _, inputs, outputs = self.definition
-        routes = {
-            port: route("template", "port", port, schema=schema_of(Any)) for port in (*inputs, *outputs)
-        }
+        routes = trial_routes((*inputs, *outputs), {})
         with Graph() as graph:
             self._operator.build(graph.pipe(routes[next(iter(inputs))]), routes).into(routes["out"])
 
@@ -119,11 +121,17 @@ class _OperatorTemplate(NativeActor):
                     expected="float",
                     found="int",
                 )
+        routes = trial_routes((*self.definition[1], *self.definition[2]), known)
+        check_types(self.added_as, self._native(routes), routes)
+        if self._operator.field is not None:
+            check_fields([field(self._operator.field).form], declared_by(known["in"]))
         return {} if result is None else {"out": Var("out", default=Any if result is dict else result)}
 
     def native(self) -> Native:
+        return self._native(self.wiring.routes)
+
+    def _native(self, routes: _Routes) -> Native:
         first = next(iter(self.definition[1]))
-        routes = self.wiring.routes
         with Graph() as graph:
             stages = self._operator.build(_Stages(graph, routes[first]), routes)
         assert isinstance(stages, _Stages)
@@ -152,11 +160,6 @@ def _aggregate(text: str) -> Aggregate[Any]:
     fix = f"use one of {', '.join(_AGGREGATES)}, alone or as in sum(value.cents)"
     require(match and match[1] in _AGGREGATES, f"there is no aggregate {text!r:.80}", fix)
     assert match is not None
-    require(
-        match[1] != "count" or not match[2],
-        "count does not use an expression",
-        "write count, and filter the values before the window",
-    )
     return _AGGREGATES[match[1]](of=expression(match[2]) if match[2] else None)
 
 
@@ -227,6 +230,10 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     `last`, `increase` or `time_weighted_mean`, either alone or with an expression, as in `sum(value.cents)`.
     A table of aggregates produces a record. The other parameters are those of `Pipeline.window`.
 
+    An aggregate leaves out null and absent values, so `count(humidity)` counts the others. Without values,
+    `count` and `sum` are 0, and the others null, or NaN on a route of `float`. `first` and `last` take any
+    type, and the others count a bool as 0 or 1.
+
     A window includes its start and excludes its end. Its result is timestamped 1 ns before the end, and is
     final once the producers of its key have passed that time. Late values are sent to `late`.
 
@@ -259,7 +266,7 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
         return _Operator(build, dict, dict(zip(named, aggregates, strict=True)))
     return _Operator(
         build,
-        int if aggregate == "count" else Any if aggregate.startswith(("first", "last")) else float,
+        int if aggregate.startswith("count") else Any if aggregate.startswith(("first", "last")) else float,
         {"": aggregates[0]},
     )
 
@@ -436,35 +443,40 @@ class _KeyedFilter(Fold):
 
 
 def _field_of(given: Any, name: str | None) -> Any:
-    return given if name is None else given[name] if isinstance(given, Mapping) else getattr(given, name)
+    if name is None or given is None:
+        return given
+    return given.get(name) if isinstance(given, Mapping) else getattr(given, name)
 
 
 @_operator("in T", "out T", state=["field"], by=0.5)
 def deadband(by: Number, field: str | None = None) -> _Operator:
     """Passes a number only if it differs by at least `by` from the last one passed for its key.
 
-    The first number of a key always passes, and NaN never does. `field` names the number in a record.
+    The first number of a key always passes, and null and NaN never do. `field` names the number in a record.
     """
     require(by > 0, f"a deadband cannot be {by}", "use more than 0, or the template distinct")
 
     def deadband(last: float | None, given: Any) -> float | None:
-        number = float(_field_of(given, field))
+        own = _field_of(given, field)
+        number = math.nan if own is None else float(own)
         passes = not math.isnan(number) if last is None else abs(number - last) >= by
         return number if passes else None
 
-    return _Operator(lambda values, _: _KeyedFilter(deadband, None).behind(values))
+    return _Operator(lambda values, _: _KeyedFilter(deadband, None).behind(values), field=field)
 
 
 @_operator("in T", "out T", state=["field"], field="id")
 def dedupe(field: str | None = None, ids_max: Count = 4096) -> _Operator:
     """Discards duplicate records, by comparing `field` with the last `ids_max` records of the same key.
 
-    Without `field`, it deduplicates events by their event id.
+    A record whose `field` is null always passes. Without `field`, it deduplicates events by their event id.
     """
 
     def dedupe(seen: dict[Any, None] | None, given: Any) -> dict[Any, None] | None:
         own = _field_of(given, field)
         ids = seen or {}
+        if own is None:
+            return ids
         if own in ids:
             return None
         ids[own] = None
@@ -474,4 +486,4 @@ def dedupe(field: str | None = None, ids_max: Count = 4096) -> _Operator:
 
     if field is None:
         return _Operator(lambda values, _: values.dedupe(ids_max=ids_max))
-    return _Operator(lambda values, _: _KeyedFilter(dedupe, None).behind(values))
+    return _Operator(lambda values, _: _KeyedFilter(dedupe, None).behind(values), field=field)

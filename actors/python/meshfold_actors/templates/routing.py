@@ -114,7 +114,7 @@ def subscribe(event: str = "*") -> Program:
 
     For each match, it emits the signal's data, if there is any, and true on `trigger`. `*` matches any id.
     """
-    wanted = (field("id") == event) | (event == "*")
+    wanted = (call("required", field("id")) == event) | (event == "*")
     return formulas(
         Formula(0, field("data"), when=wanted & field("data").exists()), Formula(1, True, when=wanted)
     )
@@ -134,7 +134,7 @@ def rules(
     """
     holds = call(combine, *map(expression, rules), combine == "and")
     return formulas(
-        Formula(1, when=~holds, last=True),
+        Formula(1, when=holds != True, last=True),
         Formula(0, call("merge", value, data(set_)) if set_ else value),
         *map(data, (outputs or {}).values()),
         outputs=named_outputs(

@@ -26,7 +26,6 @@ from meshfold_core.operators.expression_text import select
 from meshfold_core.operators.expressions import (
     Expr,
     expression,
-    if_else,
     value,
 )
 from meshfold_core.operators.message_fields import MessageFields
@@ -66,16 +65,14 @@ def _with_field(steps: list[str | int], new: Expr) -> Expr:
     require(steps and all(isinstance(step, str) for step in steps), "set needs a path of names", "write a.b")
     for depth, name in reversed([*enumerate(steps)]):
         owner = _at(value, steps[:depth])
-        new = call("merge", if_else(owner.exists(), owner, record({})), record({str(name): new}))
+        new = call("merge", call("coalesce", owner, record({})), record({str(name): new}))
     return new
 
 
 def _filled(template: str) -> Expr:
     parts = _PLACEHOLDER.split(template)
-    return call(
-        "concat",
-        call("list", *(_at(value, _steps(part)) if at % 2 else part for at, part in enumerate(parts))),
-    )
+    texts = (call("required", _at(value, _steps(part))) if at % 2 else part for at, part in enumerate(parts))
+    return call("concat", call("list", *texts))
 
 
 @native("trigger pulse", "out value", state=(), value={"mode": "eco"})

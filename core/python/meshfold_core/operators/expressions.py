@@ -2,8 +2,7 @@
 
 `field("temp") > 30` only describes a comparison; Python computes nothing. Expressions follow Python's
 arithmetic rules. An expression that does not match the route's type is rejected at installation. At run time,
-a missing field, a division by zero or a 64-bit integer overflow fails only that event, and is counted like an
-exception.
+a division by zero or a 64-bit integer overflow fails only that event, and is counted like an exception.
 """
 
 from __future__ import annotations
@@ -70,6 +69,9 @@ class Expr:
     The result is the one that Python gives for the same operation. If Python would raise, or the result is a
     complex number or an int beyond 64 bits, the event is counted as failed. `&`, `|` and `~` accept only
     bools.
+
+    None is the null of SQL, and so is an operand that is an absent field: arithmetic, ordering and functions
+    give None, and a filter discards the event. `==` and `!=` compare None as Python does.
 
     >>> operator = graph.pipe(celsius).filter((value > 20.0) & (value < 100.0)).into(mirror)
     >>> numbers = graph.publish_many(celsius, [21.0, 900.0])
@@ -278,7 +280,7 @@ class Expr:
         return self._op("to_bool")
 
     def to_text(self) -> Expr:
-        """The value as a string: bytes are decoded as UTF-8, and other non-strings become JSON."""
+        """The value as a string: bytes are decoded as UTF-8, None stays None, and others become JSON."""
         return self._op("to_text")
 
     # Aggregates over the items of a list
@@ -448,7 +450,11 @@ class Aggregate(Generic[R_co]):
 
     All aggregates follow the same rules:
 
-    - NaN is a missing value and is ignored. If all values are NaN, the result is NaN.
+    - None, NaN and an absent field are missing values, and are left out. The event still counts for the other
+      aggregates of its window, and for `size`.
+    - Without values, `count` and `sum_` are 0, and the others None. In place of None they are NaN on a route
+      of `float`, and if the input is a plain number and the result is not part of a record or of JSON.
+    - A bool counts as 0 or 1.
     - Infinities are numbers. Their sum, mean and so on follow IEEE 754.
     - A result depends only on the values in its window.
     - `sum_`, `min_`, `max_`, `first` and `last` of ints are exact ints. A sum beyond 64 bits fails that
@@ -536,15 +542,17 @@ def max_(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
     return Aggregate("max", size, of)
 
 
-def count(size: int | None = None) -> Aggregate[int]:
-    """The number of events among the last `size`, an int. Every event counts, whatever its value.
+def count(size: int | None = None, *, of: Expr | None = None) -> Aggregate[int]:
+    """The number of events among the last `size`, an int.
+
+    Every event counts, whatever its value. With `of`, only those count for which that is not missing.
 
     >>> operator = graph.pipe(celsius).window(width="1s", aggregate=count()).into(ticks)
     >>> events = [graph.publish(celsius, 21.0, time=time) for time in (100, 200, 2_000_000_000)]
     >>> graph.latest(ticks).value
     2
     """
-    return Aggregate("count", size)
+    return Aggregate("count", size, of)
 
 
 def std(size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]:
@@ -581,12 +589,16 @@ def ema(alpha: float, *, of: Expr | None = None) -> Aggregate[float]:
 
 
 def first(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
-    """The oldest of the last `size` values."""
+    """The oldest of the last `size` values.
+
+    In a window, it takes values of any type, and elsewhere numbers. A field of a type that JSON does not
+    have, such as `datetime`, is a string until it is published on a route with that type.
+    """
     return Aggregate("first", size, of)
 
 
 def last(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
-    """The newest value."""
+    """The newest value. It takes the same types as `first`."""
     return Aggregate("last", size, of)
 
 

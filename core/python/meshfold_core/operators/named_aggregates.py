@@ -70,6 +70,7 @@ def _conversion(names: Sequence[str], sink: Route[Any]) -> tuple[Stage, ...]:
     def record(fields: dict[str, Any]) -> Any:
         return record_type(**fields)
 
+    vars(record)["passes_value"] = True
     return (computed("map", record, "map"),)
 
 

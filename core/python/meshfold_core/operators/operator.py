@@ -183,7 +183,7 @@ def install(graph: GraphBase, installed: Installed) -> int:
     spec = installed.text
     functions = installed.functions
     routes = list(installed.routes)
-    if any(word in spec for word in ('"field"', '"value"', '"distinct"')):
+    if any(word in spec for word in ('"field"', '"value"', '"distinct"', '"aggregate"', '"hysteresis"')):
         from meshfold_core.operators.value_flow import prepared
 
         spec, functions = prepared(spec, routes, functions)

@@ -240,7 +240,7 @@ class Pipeline(Generic[T, End]):
         The new key replaces both the key and the device. So on a route with placeholders, `key_by(key)`
         combines the same tag of all devices, and `key_by(device)` all tags of each device. Any origin may
         write the new key, so its windows and timers wait for all origins of the input, unless it is the
-        device or you pass `per_device`.
+        device or you pass `per_device`. The events for which `f` gives None have no key, and form one group.
 
         >>> parity = graph.pipe(ticks).key_by(lambda tick: "odd" if tick % 2 else "even")
         >>> with parity.scan(sum_()).stream() as sums:
@@ -295,7 +295,8 @@ class Pipeline(Generic[T, End]):
     ) -> Pipeline[bool, End]:
         """Turn numbers into a bool that becomes true at `high` and false at `low`.
 
-        The stage emits the state of a key with its first value, and then every change.
+        The stage emits the state of a key with its first value, and then every change. None and NaN change
+        nothing.
 
         >>> with graph.pipe(celsius).hysteresis(low=80.0, high=90.0).stream() as hot:
         ...     numbers = graph.publish_many(celsius, [95.0, 85.0, 80.0])
@@ -980,7 +981,7 @@ class Pipeline(Generic[T, End]):
             event-time window
         :param empty: with `width` or `every`: after the first result of a key, also emit its windows without
             values, once they are final. Their count, sum and increase are 0, their time-weighted mean is the
-            last value, and other numbers are NaN
+            last value, and other aggregates are None or NaN; see `Aggregate`
         :param expire: forget a key after this much event time without values, from the end of its last window
             with values, or for a window of `size` from its last value. That ends its empty windows, and
             `increase` and `time_weighted_mean` start again. The default is never, or with `empty` 10,000
@@ -1271,7 +1272,7 @@ class Pipeline(Generic[T, End]):
             dropped as by default. Later stages wait with it, and it counts towards `state_bytes`
         :param partition_by: a key expression for each side, or False to ignore keys. The default is the
             events' keys. It only chooses the row: each result keeps the device, key and time of its value.
-            With `missing="none"`, a key of None on this side has no row
+            A key of None matches nothing, which is no gap
         :param keys_max: the maximum number of keys; see `map`
         :param expire: the state TTL in event time; see `scan`
         :param versioned: False always uses the value that arrived last, and taints results
@@ -1410,7 +1411,7 @@ class Pipeline(Generic[T, End]):
             once its interval has passed, and keeps its own time. A value is then late if it is more than
             `grace` behind the watermark of its origin
         :param partition_by: a key expression for each side. The default is the device and the key. As with
-            `key_by`, the results have that key, and no device
+            `key_by`, the results have that key, and no device. A key of None matches nothing
         :param unsafe_cross: join all values that are close enough in time, whatever their keys
         :param ahead_max: see `window`
         :param idle: see `process`

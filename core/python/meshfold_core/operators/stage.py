@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from meshfold_core.model.route import Route
 
 __all__ = (
+    "JOINS",
     "PASSING",
     "STATELESS",
     "EachKey",
@@ -61,6 +62,8 @@ PASSING: Final = frozenset(
         "throttle",
     ]
 )
+#: The stages whose results are tuples with a value of each input.
+JOINS: Final = ("join_latest", "lookup_join", "interval_join", "left_join")
 #: Stages without a state. A function with a state always follows a stage that is not listed here.
 STATELESS: Final = frozenset(
     ["connection", "filter", "final_result", "foreign", "key", "map", "mark", "partition", "repair"]

@@ -3,6 +3,7 @@
 - Each expression is checked against the types of the routes (`expression_check`).
 - A function whose results an expression reads gets a view (`views`).
 - A `map` that only selects a field becomes a function, if the engine would lose the type of that field.
+- What the schemas show about kinds and null is checked, also for templates (`declared_flow`).
 
 Only what the engine receives is changed. Manifests and saved states refer to the description as
 it was written.
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from meshfold_core.operators.declared_flow import follow_types
 from meshfold_core.operators.expression_check import (
     UNKNOWN,
     Known,
@@ -27,7 +29,7 @@ from meshfold_core.operators.expression_check import (
     select,
 )
 from meshfold_core.operators.field_types import Use, members
-from meshfold_core.operators.stage import PASSING
+from meshfold_core.operators.stage import JOINS, PASSING
 from meshfold_core.operators.views import View, part_at
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_native import with_view
@@ -39,7 +41,6 @@ __all__ = ("prepared",)
 
 _Call: TypeAlias = tuple[str, Callable[..., Any]]
 
-_JOINS: Final = ("join_latest", "lookup_join", "interval_join", "left_join")
 #: The setting of a stage that is an expression, and what the stage does with it.
 _EXPRESSIONS: Final[dict[str, tuple[str, Use]]] = {
     "filter": ("expr", "other"),
@@ -59,12 +60,12 @@ def prepared(
         or would give another result than Python
     """
     spec = json.loads(text)
-    if spec.get("label") == "actor":
-        return text, functions
     flow = _Flow(spec, routes, functions)
-    known: Known = flow.input(0, 0)
-    for number, stage in enumerate(spec["stages"]):
-        known = flow.after(number, stage, known)
+    if spec.get("label") != "actor":
+        known: Known = flow.input(0, 0)
+        for number, stage in enumerate(spec["stages"]):
+            known = flow.after(number, stage, known)
+    follow_types(spec, routes, flow.runs)
     flow.add_views()
     return json.dumps(spec, separators=(",", ":")), flow.runs
 
@@ -112,7 +113,7 @@ class _Flow:
     def _result(self, number: int, kind: str, settings: dict[str, Any], known: Known) -> Known:
         if kind in PASSING:
             return known
-        if kind in _JOINS:
+        if kind in JOINS:
             return self._joined(number, settings, known)
         if kind == "rolling" or kind.startswith("window_"):
             return _aggregated(settings.get("aggregate"), known)
@@ -183,10 +184,14 @@ def _aggregated(aggregate: Any, known: Known) -> Known:
         return Several((known,), is_repeated=True)
     if isinstance(aggregate, list):
         return Several(tuple(_aggregated(part, known) for part in aggregate))
+    is_positional = aggregate["what"] in ("first", "last")
     if "of" in aggregate:
-        aggregate["of"] = checked(aggregate["of"], known, "arithmetic")
+        # The engine keeps the JSON form of a field, and a view must give it no other.
+        kept: Use = "outline" if isinstance(known, Single) and known.view is not None else "same"
+        use = kept if is_positional else "presence" if aggregate["what"] == "count" else "arithmetic"
+        aggregate["of"] = checked(aggregate["of"], known, use)
     if "by" not in aggregate:
-        return UNKNOWN
+        return known if is_positional and "of" not in aggregate else UNKNOWN
     aggregate["by"] = checked(aggregate["by"], known, "order")
     return Several((known,), is_repeated=True) if aggregate["what"] == "top" else known
 

@@ -112,4 +112,5 @@ def result_stages(function: Callable[[Any], Any] | None, *, bounds: bool) -> tup
         return WindowResult(start, end, key, function(value), device)
 
     result.__qualname__ = getattr(function, "__qualname__", type(function).__name__)
+    vars(result)["makes_window_value"] = function
     return (computed("spread", result, "window"),)

@@ -30,9 +30,9 @@ class ChangeFilter(Stateful):
         """Return a new filter with the same settings."""
         return type(self)(self._by)
 
-    def __call__(self, value: float) -> bool:
-        """Return whether the value passes. NaN never passes."""
-        if math.isnan(value):
+    def __call__(self, value: float | None) -> bool:
+        """Return whether the value passes. None and NaN never pass."""
+        if value is None or math.isnan(value):
             return False
         if self._last is not None and (value == self._last or abs(value - self._last) < self._by):
             return False
@@ -60,8 +60,10 @@ class ThresholdFilter(Stateful):
         """Return a new filter with the same settings."""
         return type(self)(self._above, self._hysteresis)
 
-    def __call__(self, value: float) -> bool:
-        """Return whether the value crosses the threshold upwards."""
+    def __call__(self, value: float | None) -> bool:
+        """Return whether the value crosses the threshold upwards. None and NaN change nothing."""
+        if value is None:
+            return False
         if self._armed and value >= self._above:
             self._armed = False
             return True

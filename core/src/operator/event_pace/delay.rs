@@ -144,7 +144,7 @@ impl EventPace {
             return;
         };
         let level = match number_of(&delays.of, &item) {
-            Ok(number) => delays.level_of(number),
+            Ok(number) => number.map(|number| delays.level_of(number)),
             Err(fault) => return out.fail(fault),
         };
         let (key, time) = (item.key.clone(), item.time);
@@ -164,11 +164,13 @@ impl EventPace {
             let until = time.saturating_add(reach(self.ns));
             self.watermarks.omit_results(&key, time, until, out);
         }
-        let passes = self.delay(&item, level, arrival.own_watermark, out);
+        let passes = level.map(|level| self.delay(&item, level, arrival.own_watermark, out));
         let due = (self.periods.get(&key)).map_or(time, |known| known.state.last);
         self.watermarks.schedule(&key, due);
-        self.set_origin(&key, &mut item, NOTHING, out);
-        out.emit(item.with(Value::Int(passes)));
+        if let Some(level) = passes {
+            self.set_origin(&key, &mut item, NOTHING, out);
+            out.emit(item.with(Value::Int(level)));
+        }
     }
 
     /// Begin, continue or cancel the period of an item's key. Returns the level that passes at once.

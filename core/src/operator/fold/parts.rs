@@ -23,7 +23,7 @@ pub(super) trait Part: Copy + Default {
     #[must_use]
     fn join(self, what: What, next: Self) -> Self;
 
-    /// Return the result. Without numbers, it is NaN.
+    /// Return the result. Without numbers, a sum is 0, and any other result NaN.
     fn value(self, what: What) -> Result<Number, Fault>;
 }
 
@@ -169,7 +169,7 @@ impl Part for Total {
 
     #[inline]
     fn value(self, what: What) -> Result<Number, Fault> {
-        if self.count == 0 {
+        if self.count == 0 && what != What::Sum {
             return Ok(Number::Float(f64::NAN));
         }
         if what == What::Sum && !self.float {

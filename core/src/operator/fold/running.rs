@@ -51,7 +51,7 @@ impl Running {
             State::Spread(spread) => spread.push(by.what, number),
             State::Pick(pick) => pick.push(by.what, number),
             State::Dated(dated) => {
-                if dated.is_none_or(|(known, _)| (time < known) == (by.what == What::First)) {
+                if dated.is_none_or(|(known, _)| by.replaces(known, time)) {
                     *dated = Some((time, number));
                 }
             }
@@ -95,6 +95,14 @@ impl Running {
         }
     }
 
+    /// Return the first or the last number, with its time.
+    pub(crate) fn dated(&self) -> Option<(i64, Number)> {
+        match self.0 {
+            State::Dated(dated) => dated,
+            _ => None,
+        }
+    }
+
     /// Return the result.
     pub(crate) fn value(self, by: &Aggregate) -> Result<Value, Fault> {
         let number = match self.0 {
@@ -108,6 +116,6 @@ impl Running {
                 return by.over(all.into_iter().map(|(_, number)| number));
             }
         };
-        Ok(number.into())
+        Ok(by.missing.result(number))
     }
 }

@@ -11,7 +11,6 @@ use serde_json::Value as Config;
 use super::meter::{Meter, Sample};
 use super::top::{Ranked, Top};
 use crate::expr::Fault;
-use crate::number::Number;
 use crate::operator::fold::{Numbers, Running};
 use crate::operator::{Aggregate, BuildError, Chunk, Item};
 use crate::value::Value;
@@ -29,9 +28,28 @@ enum Partial {
     /// The values with their times, in order of arrival.
     Values(Vec<(i64, Value)>),
     Number(Running),
+    /// Also that of `first` or `last`, once its value has not been a number.
     Top(Vec<Ranked>),
     /// In order of arrival.
     Samples(Vec<Sample>),
+}
+
+impl Partial {
+    /// For `first` and `last`: return the value so far, with its time.
+    fn dated(&self) -> Option<(i64, Value)> {
+        match self {
+            Self::Number(running) => running.dated().map(|(time, number)| (time, number.into())),
+            Self::Top(best) => best.first().map(|only| (only.time, only.value.clone())),
+            _ => None,
+        }
+    }
+
+    /// For `first` and `last`: add a value of any type.
+    fn push_dated(&mut self, by: &Aggregate, time: i64, value: &Value) {
+        if !value.is_missing() && (self.dated()).is_none_or(|(known, _)| by.replaces(known, time)) {
+            *self = Self::Top(vec![Ranked::by_time(time, value.clone())]);
+        }
+    }
 }
 
 /// For each measure of a meter, the last number before a window. Empty stands for none.
@@ -76,7 +94,7 @@ impl Measure {
     fn input(&self, item: &Item) -> Result<Value, Fault> {
         match self {
             Self::Values => Ok(item.value.clone()),
-            Self::Number(aggregate) => aggregate.number(item).map(Value::from),
+            Self::Number(aggregate) => aggregate.input(item),
             Self::Top(top) => top.input(item),
             Self::Meter(meter) => meter.input(item),
         }
@@ -146,19 +164,6 @@ impl Content {
         Partials(partials.collect())
     }
 
-    /// Return the partials of an empty window. Its sum is 0, unlike that of only missing numbers.
-    pub(super) fn empty(&self) -> Partials {
-        let mut partials = self.begin();
-        for pair in self.measures.iter().zip(&mut partials.0) {
-            if let (Measure::Number(aggregate), Partial::Number(running)) = pair
-                && aggregate.is_sum()
-            {
-                running.push(aggregate, 0, Number::Int(0));
-            }
-        }
-        partials
-    }
-
     /// Add the input of an item.
     pub(super) fn push(&self, partials: &mut Partials, time: i64, input: &Value) {
         let inputs = match input {
@@ -168,11 +173,12 @@ impl Content {
         for (pair, input) in self.measures.iter().zip(&mut partials.0).zip(inputs) {
             match pair {
                 (_, Partial::Values(values)) => values.push((time, input.clone())),
-                (Measure::Number(aggregate), Partial::Number(running)) => {
-                    if let Some(number) = input.numeric() {
+                (Measure::Number(aggregate), partial) => match (partial, input.numeric()) {
+                    (Partial::Number(running), Some(number)) => {
                         running.push(aggregate, time, number);
                     }
-                }
+                    (partial, _) => partial.push_dated(aggregate, time, input),
+                },
                 (Measure::Top(top), Partial::Top(best)) => top.push(best, time, input),
                 (_, Partial::Samples(samples)) => {
                     let number = input.number().filter(|number| !number.is_nan());
@@ -208,6 +214,13 @@ impl Content {
                 (Measure::Number(aggregate), Partial::Number(running)) => {
                     running.push_rows(aggregate, &chunk.times, numbers, rows.clone());
                 }
+                (Measure::Number(aggregate), partial) => {
+                    let mut running = Running::new(aggregate);
+                    running.push_rows(aggregate, &chunk.times, numbers, rows.clone());
+                    if let Some((time, number)) = running.dated() {
+                        partial.push_dated(aggregate, time, &number.into());
+                    }
+                }
                 _ => {}
             }
         }
@@ -222,6 +235,11 @@ impl Content {
                 }
                 ((Measure::Number(aggregate), Partial::Number(running)), Partial::Number(more)) => {
                     running.join(aggregate, more);
+                }
+                ((Measure::Number(aggregate), partial), more) => {
+                    if let Some((time, value)) = more.dated() {
+                        partial.push_dated(aggregate, time, &value);
+                    }
                 }
                 ((_, Partial::Samples(samples)), Partial::Samples(more)) => {
                     samples.extend_from_slice(more);
@@ -247,7 +265,7 @@ impl Content {
         self.each(pairs.map(|(place, pair)| match pair {
             (Measure::Meter(meter), Partial::Samples(samples)) => {
                 let before = before.0.get(place).copied().flatten();
-                Ok(Value::Float(meter.value(samples, bounds, before)))
+                Ok(meter.value(samples, bounds, before))
             }
             (_, Partial::Values(mut values)) => {
                 values.sort_by_key(|(time, _)| *time);
@@ -255,6 +273,9 @@ impl Content {
                 Ok(Value::List(values.collect()))
             }
             (Measure::Number(aggregate), Partial::Number(running)) => running.value(aggregate),
+            (Measure::Number(aggregate), Partial::Top(mut best)) if aggregate.is_positional() => {
+                Ok(best.pop().map_or(Value::None, |only| only.value))
+            }
             (Measure::Top(top), Partial::Top(best)) => Ok(top.value(best)),
             _ => Err("the saved state is that of another aggregate"),
         }))

@@ -7,6 +7,7 @@ use serde_json::Value as Config;
 
 use super::content::Content;
 use crate::format_level::FormatLevel;
+use crate::number::Number;
 use crate::operator::keyed::{Entry, Key, Keyed, keys_default};
 use crate::operator::{
     BuildError, Fold, Item, Operator, Out, StateGaps, Table, Trail, config, load, save,
@@ -39,7 +40,8 @@ struct Settings {
 struct Partition {
     first: u64,
     seen: i64,
-    /// The inputs of the content. A single aggregate of numbers has `fold` instead.
+    /// The inputs of the content. A single aggregate of numbers has `fold` instead. For `first` and `last`, the
+    /// inputs are here from the first one that is not a number, and `fold` has those before it.
     values: VecDeque<Value>,
     fold: Fold,
     trail: Trail,
@@ -79,7 +81,9 @@ impl Entry<Partition> {
     fn fire(&mut self, content: &Content, now: i64, out: &mut Out) {
         let partition = &self.state;
         let value = match content.only_number() {
-            Some(aggregate) => partition.fold.value(aggregate).map(Value::from),
+            Some(aggregate) if partition.values.is_empty() => partition.fold.result(aggregate),
+            Some(aggregate) => (partition.fold.result(aggregate))
+                .and_then(|older| content.over([&older].into_iter().chain(&partition.values))),
             None => content.over(partition.values.iter()),
         };
         let mut item = partition.last.clone();
@@ -167,13 +171,20 @@ impl Operator for CountWindow {
         }
         partition.seen = now;
         partition.trail.push(&item);
-        match self.content.only_number().zip(input.numeric()) {
-            Some((by, number)) => partition.fold.push(by, number, self.settings.size),
-            None => partition.values.push_back(input),
+        let by = self.content.only_number();
+        let number = (input.numeric()).filter(|_| by.is_some() && partition.values.is_empty());
+        if let Some(by) = by {
+            let number = number.unwrap_or(Number::Float(f64::NAN));
+            partition.fold.push(by, number, self.settings.size);
+        }
+        if number.is_none() {
+            partition.values.push_back(input);
+        }
+        if partition.values.len() > self.settings.size {
+            partition.values.pop_front();
         }
         partition.last = item.with(Value::None);
         if partition.trail.len() > self.settings.size {
-            partition.values.pop_front();
             partition.trail.pop();
         }
         let full = partition.trail.len() == self.settings.size;

@@ -6,6 +6,8 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::expr::{Expr, Fault};
+use crate::number::Number;
+use crate::operator::fold::Missing;
 use crate::operator::{BuildError, Item, config};
 use crate::value::Value;
 
@@ -22,6 +24,8 @@ pub(super) struct Meter {
     what: What,
     #[serde(default)]
     of: Option<Expr>,
+    #[serde(default)]
+    missing: Missing,
 }
 
 /// An event time and a number that is not NaN.
@@ -35,8 +39,7 @@ impl Meter {
     }
 
     pub(super) fn input(&self, item: &Item) -> Result<Value, Fault> {
-        let value = self.of.as_ref().unwrap_or(&Expr::Value).eval(item)?;
-        let number = value.numeric().ok_or("the value is not a number")?;
+        let number = self.of.as_ref().unwrap_or(&Expr::Value).quantity(item)?;
         Ok(Value::Float(number.float()))
     }
 
@@ -48,13 +51,14 @@ impl Meter {
         mut samples: Vec<Sample>,
         (start, end): (i64, i64),
         before: Option<f64>,
-    ) -> f64 {
+    ) -> Value {
         samples.sort_by_key(|(time, _)| *time);
         samples.splice(..0, before.map(|number| (start, number)));
-        match self.what {
+        self.missing.result(Number::Float(match self.what {
+            What::Increase if samples.is_empty() => f64::NAN,
             What::Increase => increase(&samples),
             What::TimeWeightedMean => time_weighted_mean(&samples, end.saturating_add(1)),
-        }
+        }))
     }
 }
 

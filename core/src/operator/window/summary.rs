@@ -117,7 +117,7 @@ impl Summary {
     pub(super) fn empty(content: &Content, blank: Item) -> Self {
         Self {
             causes: Causes::of(blank),
-            partials: content.empty(),
+            partials: content.begin(),
             held: Usage::default(),
         }
     }

@@ -36,8 +36,16 @@ pub(super) struct Top {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Ranked {
     rank: Value,
-    time: i64,
-    value: Value,
+    pub(super) time: i64,
+    pub(super) value: Value,
+}
+
+impl Ranked {
+    /// Make one for `first` or `last`, which have no rank besides the time.
+    pub(super) fn by_time(time: i64, value: Value) -> Self {
+        let rank = Value::None;
+        Self { rank, time, value }
+    }
 }
 
 impl Top {
@@ -55,8 +63,8 @@ impl Top {
 
     /// Return the rank of an item and its value. None if the rank is NaN or None, which are missing values.
     pub(super) fn input(&self, item: &Item) -> Result<Value, Fault> {
-        let rank = self.by.eval(item)?;
-        if matches!(rank, Value::None) || rank.number().is_some_and(f64::is_nan) {
+        let rank = self.by.nullable(item)?;
+        if rank.is_missing() {
             return Ok(Value::None);
         }
         rank.order(&rank)

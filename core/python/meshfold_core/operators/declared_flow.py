@@ -1,0 +1,211 @@
+"""Follows the declared types through the stages of an operator, from its inputs to its output.
+
+It rejects what would fail for every event or for every null, and tells the engine where null is NaN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from meshfold_core.errors import WiringError
+from meshfold_core.operators.declared_types import (
+    ANYTHING,
+    Declared,
+    aggregated,
+    check_fields,
+    declared_by,
+    evaluated,
+    is_declared_field,
+    of_shape,
+    paths_in,
+    require,
+)
+from meshfold_core.operators.expression_check import path_of
+from meshfold_core.operators.expression_form import apply
+from meshfold_core.operators.named_aggregates import NamedAggregates
+from meshfold_core.operators.stage import JOINS, PASSING
+from meshfold_core.operators.windows import WindowResult
+
+if TYPE_CHECKING:
+    from meshfold_core.model.route import Route
+
+__all__ = ("follow_types",)
+
+#: The setting of a stage that is an expression, and what its result must be.
+_USES: Final = {
+    "filter": ("expr", "condition"),
+    "key": ("expr", "scalar"),
+    "hysteresis": ("of", "number"),
+    "hysteresis_delay": ("of", "number"),
+}
+_VALUE: Final = {"value": True}
+
+
+def follow_types(
+    spec: dict[str, Any],
+    routes: Sequence[Route[Any]],
+    functions: Sequence[Sequence[tuple[str, Callable[..., Any]]]],
+) -> None:
+    """Check the description of an operator, and change it in place.
+
+    :raises WiringError: if the declared types do not allow an expression, an aggregate or the result
+    """
+    flow = _DeclaredFlow(spec, routes)
+    value = flow.input(0, 0)
+    is_computed = False
+    for number, stage in enumerate(spec["stages"]):
+        if stage["kind"] == "foreign":
+            for way, function in functions[stage["function"]]:
+                value = _returned(way, function, value)
+        else:
+            value = flow.after(number, stage["kind"], stage.get("with") or {}, value)
+            is_computed |= stage["kind"] not in PASSING
+    if is_computed and spec.get("sink") is not None:
+        sink = routes[spec["sink"]]
+        if sink.schema.kind == "json":
+            value.use_null()
+        elif sink.schema.kind == "float":
+            value.use_nan()
+        name = "its output" if spec.get("label") == "actor" else sink.text
+        _check_result(value, declared_by(sink.schema), name, "")
+
+
+class _DeclaredFlow:
+    def __init__(self, spec: dict[str, Any], routes: Sequence[Route[Any]]) -> None:
+        self._inputs = {
+            (given.get("stage", 0), given.get("port", 0)): routes[given["route"]] for given in spec["inputs"]
+        }
+        #: `expression_check` knows the fields of other operators better, from their Python types
+        self._is_actor = spec.get("label") == "actor"
+
+    def input(self, stage: int, port: int) -> Declared:
+        route = self._inputs.get((stage, port))
+        return ANYTHING if route is None else declared_by(route.schema)
+
+    def after(self, number: int, kind: str, settings: dict[str, Any], value: Declared) -> Declared:
+        """Check a stage, and return the type of its results."""
+        if kind in _USES:
+            name, use = _USES[kind]
+            self._check_fields([settings.get(name)], value)
+            require(settings.get(name, _VALUE), value, use, kind.partition("_")[0])
+        if kind == "filter":
+            for path in paths_in(settings.get("expr")):
+                value = value.filtered(path)
+        if kind in PASSING:
+            return value
+        if kind == "map" and "expr" in settings:
+            return self._mapped(settings, value)
+        if kind in JOINS:
+            return self._joined(number, kind, settings, value)
+        if kind == "rolling" or kind.startswith("window_"):
+            return self._windowed(kind, settings, value)
+        if kind == "template" and settings["behavior"] == "formulas" and len(settings["inputs"]) == 1:
+            self._check_formulas(settings, ANYTHING if settings["joined"] else value)
+        return ANYTHING
+
+    def _check_fields(self, forms: list[Any], value: Declared) -> None:
+        if self._is_actor:
+            check_fields(forms, value)
+
+    def _mapped(self, settings: dict[str, Any], value: Declared) -> Declared:
+        form = settings["expr"]
+        result = evaluated(form, value)
+        settings["expr"] = _null_if_absent(form, value)
+        is_passed_on = path_of(form) is not None and result.maker is not None
+        return result if is_passed_on or result.null == "never" else replace(result, maker=settings)
+
+    def _joined(self, number: int, kind: str, settings: dict[str, Any], left: Declared) -> Declared:
+        sides = [left, *(self.input(number, port) for port in range(1, settings.get("inputs", 2)))]
+        for form, side in zip(settings.get("by") or (), sides, strict=False):
+            self._check_fields([form], side)
+            require(form, side, "scalar", "the key of a join")
+        if kind == "left_join" or settings.get("missing") == "none":
+            sides[1] = replace(sides[1], null="optional")
+        return Declared("list", "never", dict(enumerate(sides)))
+
+    def _windowed(self, kind: str, settings: dict[str, Any], value: Declared) -> Declared:
+        def result_of(aggregate: dict[str, Any]) -> Declared:
+            self._check_fields([aggregate.get("of")], value)
+            result = aggregated(aggregate, value, has_empty=bool(settings.get("empty")))
+            if kind == "rolling" and result.kind not in ("anything", "number"):
+                what = aggregate["what"]
+                raise WiringError(
+                    f"outside a window, {what} needs a number, but its input is declared as a {result.kind}",
+                    fix=f"use window(size, aggregate={what}(...)), which takes any value",
+                    item=what,
+                )
+            return result
+
+        forms: Any = settings.get("aggregate")
+        if isinstance(forms, list):
+            result = Declared("list", "never", dict(enumerate(map(result_of, settings["aggregate"]))))
+        else:
+            result = ANYTHING if forms is None else result_of(forms)
+        # With bounds, it is the fourth of the arguments of `WindowResult`.
+        return Declared("list", "never", {3: result}) if settings.get("bounds") else result
+
+    def _check_formulas(self, settings: dict[str, Any], value: Declared) -> None:
+        own = settings["with"]
+        formulas = own["all"]
+        forms = [formula[part] for formula in formulas for part in ("when", "value")]
+        self._check_fields([*forms, own.get("key"), own.get("time")], value)
+        for formula in formulas:
+            require(formula["when"], value, "condition", "the template")
+            result = evaluated(formula["value"], value)
+            if formula["when"] is True and len(formulas) == 1 and formula["value"] != _VALUE:
+                # A template converts its result, so only null is certain not to fit.
+                output = settings["outputs"][formula["output"]]
+                if output["codec"] != "Float":
+                    wanted = of_shape(settings["shapes"][formula["output"]])
+                    _check_result(result, wanted, f"its output {output['name']}", "", is_converted=True)
+            formula["value"] = _null_if_absent(formula["value"], value)
+
+
+def _null_if_absent(form: Any, value: Declared) -> Any:
+    """Selecting an absent field fails, unless the record declares it, so that its name is no mistake."""
+    return apply("coalesce", form, None) if is_declared_field(form, value) else form
+
+
+def _returned(way: str, function: Callable[..., Any], value: Declared) -> Declared:
+    """Return the type of the result of a function."""
+    if way == "filter":
+        return value.filtered()
+    if way in ("key", "key_per_device", "time") or getattr(function, "passes_value", False):
+        return value
+    if isinstance(function, NamedAggregates):
+        value.use_null()
+        return Declared("record", "never", {name: value.at((at,)) for at, name in enumerate(function.names)})
+    if function is WindowResult:
+        return Declared("record", "never", {"value": value.at((3,))})
+    if (inner := getattr(function, "makes_window_value", None)) is not None:
+        return Declared("record", "never", {"value": _returned("map", inner, value.at((3,)))})
+    return ANYTHING
+
+
+def _check_result(
+    made: Declared, wanted: Declared, route: str, name: str, *, is_converted: bool = False
+) -> None:
+    subject = f"the field {name} of the result" if name else "the result"
+    if made.actual_null == "optional" and wanted.null == "never":
+        raise WiringError(
+            f"{subject} can be null, but is not optional in {route}",
+            fix='declare it as optional, such as `float | None` or "float?", or replace null with coalesce',
+            item=name or route,
+        )
+    if not is_converted and wanted.kind in ("number", "bool") and made.kind not in ("anything", wanted.kind):
+        raise WiringError(
+            f"{subject} is a {made.kind}, but a {wanted.kind} in {route}",
+            fix="change one of the types, or convert the value",
+            item=name or route,
+        )
+    if made.kind == wanted.kind == "record":
+        for field, part in (made.parts or {}).items():
+            _check_result(
+                part,
+                (wanted.parts or {}).get(field, ANYTHING),
+                route,
+                f"{name}.{field}".lstrip("."),
+                is_converted=is_converted,
+            )
