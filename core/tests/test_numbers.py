@@ -204,6 +204,11 @@ def test_a_running_sum_goes_on_where_glitches_of_two_sizes_took_each_other_away(
         assert results(FLOATS, items, lambda p, kind=kind: p.scan(kind()), at_once=at_once)[-1] == wanted
 
 
+def test_a_sum_is_nan_only_for_opposite_infinities() -> None:
+    seen = results(FLOATS, [math.nan, math.inf, -math.inf], lambda pipe: pipe.scan(sum_()), at_once=True)
+    assert repr(seen) == "[0, inf, nan]"
+
+
 def test_an_average_leaves_nan_out_and_begins_anew_behind_an_infinity() -> None:
     seen = results(
         FLOATS, [math.nan, 1.0, math.nan, 3.0, math.inf, 5.0, 7.0], lambda p: p.map(ema(0.5)), at_once=False

@@ -237,6 +237,8 @@ def aggregated(aggregate: dict[str, Any], value: Declared, *, has_empty: bool) -
     takes_any = what in ("count", "first", "last")
     given = evaluated(form, value) if takes_any else require(form, value, "number", what)
     if what in _TOTALS:
+        # A total is never null. That of opposite infinities is NaN.
+        aggregate["missing"] = "nan"
         return Declared("number", "never")
     null = "optional" if has_empty and what not in _METERS else given.actual_null
     result = Declared(given.kind if takes_any else "number", null, maker=aggregate)

@@ -160,6 +160,7 @@ impl EventPace {
         if (self.periods.get(&key)).is_some_and(|known| time > known.state.last) {
             self.end(&key, End::Forced, item.ingest, out);
         }
+        self.watermarks.check_timers(&mut item, &arrival, out);
         if item.taints & STATE_PARTIAL != 0 {
             let until = time.saturating_add(reach(self.ns));
             self.watermarks.omit_results(&key, time, until, out);
