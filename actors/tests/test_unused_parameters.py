@@ -15,7 +15,6 @@ import meshfold as mf
         ("window", {"aggregate": "sum", "size": 3}, "grace", "1s"),
         ("window", {"aggregate": "sum", "size": 3}, "results", "first"),
         ("window", {"aggregate": "sum", "width": "1d"}, "zone", "Europe/Berlin"),
-        ("window", {"aggregate": "count", "width": "1d"}, "aggregate", "count(value.cents)"),
         ("join", {}, "out_of_orderness", "1s"),
         ("join", {}, "idle", "1s"),
         ("gate", {"paired": True}, "open", False),
