@@ -9,6 +9,7 @@ import math
 import operator
 import statistics
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
@@ -216,7 +217,8 @@ def check(name: str, values: list[Any], b: Any) -> None:
     """Compare an operation of each value and `b`, in both orders. The values have the same type."""
     op = OPERATIONS[name]
     source = ROUTES[type(values[0])]
-    for compute in (lambda a: op(a, b), lambda a: op(b, a)):
+    orders: list[Callable[[Any], Any]] = [lambda a: op(a, b), lambda a: op(b, a)]
+    for compute in orders:
         if not isinstance(expr := compute(value), Expr):
             continue
         graph = Graph()
