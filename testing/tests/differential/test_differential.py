@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from testing.tests.differential.check import differences, report
 from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
-from testing.tests.differential.plan import DAY_S, LOSSES, Fault, draw_plan
+from testing.tests.differential.plan import DAY_S, LOSSES, Fault, Reading, draw_plan
 
 pytestmark = pytest.mark.slow
 
@@ -55,6 +56,17 @@ def test_a_copy_behind_a_link_agrees_with_the_oracle_and_with_its_original(
     seed: int, with_rewinds: bool
 ) -> None:
     check(seed, in_mesh=True, with_rewinds=with_rewinds, has_link=True)
+
+
+def test_a_replay_of_a_left_join_ends_although_neither_input_has_a_writer_left() -> None:
+    readings = [
+        Reading(10, "truck-3", 0, "a", 0, 10),
+        Reading(22, "truck-3", 1, "b", 1, 3622),
+        Reading(604_846, "truck-1", 0, "a", 0, 604_846),
+    ]
+    plan = replace(draw_plan(970_312, in_mesh=False), body=tuple(readings))
+    assert [stage.kind for stage in plan.stages] == ["lookup", "hopping", "join", "hopping"]
+    assert not differences(plan)
 
 
 def test_a_link_only_adds_to_a_plan_and_the_seeds_draw_every_kind_of_link() -> None:

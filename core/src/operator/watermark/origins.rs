@@ -449,7 +449,8 @@ impl Watermarks {
 
     #[inline]
     pub(super) fn follow_until(&mut self, arrival: i64) {
-        for port in 0..self.clock.ports {
+        // A key that the second input of a join releases may then wait for the first one.
+        for port in (0..self.clock.ports).chain(0..self.clock.ports - 1) {
             if self.slowest[port].is_empty() && !self.clock.watermark {
                 let passed = (port as u64, arrival, None);
                 let last = self.waiting.range((port as u64, UNKNOWN, None)..passed);

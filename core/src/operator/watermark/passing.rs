@@ -86,7 +86,9 @@ impl Watermarks {
         let others = writers.iter().filter_map(|own| self.output_of(*own));
         // A result of a join also waits for an input on which its key has no writer.
         let others = others.chain((slowest < PORTS).then(|| self.merged_id()));
-        let is_stand_in = id == self.merged_id() && writers.iter().all(|own| *own >= PORTS);
+        // If a join still has a writer on one input, the later stages must not wait for that one alone.
+        let has_no_writer = |own: &u64| *own >= PORTS && self.origins.get(own).is_none();
+        let is_stand_in = id == self.merged_id() && writers.iter().all(has_no_writer);
         let mut others: Vec<_> = others.filter(|other| *other != id).collect();
         others.dedup();
         let is_implicit = implies != NOTHING && watermark.min(self.held_at(first)) >= implies;
