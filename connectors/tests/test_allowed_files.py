@@ -163,9 +163,9 @@ def test_no_connector_and_no_template_opens_a_file_by_its_path() -> None:
     by_path = {"read_bytes", "read_text", "write_bytes", "write_text", "mkdir", "makedirs", "touch", "unlink"}
     by_path |= {"rename", "rmdir", "rmtree", "glob", "rglob", "iterdir", "listdir", "scandir", "symlink_to"}
     #: what else has a method `open`: folders, FFmpeg on an open file or a device, a serial port,
-    #: byte streams, and the HTTP client
+    #: byte streams, the HTTP client and the schema registry
     may_open = {"folder.open", "self._folder.open", "av.open", "self._port.open", "tick.open"}
-    may_open.add("self._client.open")
+    may_open |= {"self._client.open", "self._registry.open"}
     files = [
         *ROOT.glob("connectors/python/meshfold_connectors/*.py"),
         *ROOT.glob("actors/python/meshfold_actors/templates/*.py"),

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
@@ -15,6 +16,7 @@ import pyarrow.parquet
 import pytest
 
 from meshfold.actors import Effects, actor
+from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
@@ -31,6 +33,32 @@ connections = [{ source = "raw", sink = "step.in" }, { source = "step.out", sink
 routes.raw = { address = "gateway/line/raw", schema = "float" }
 routes.results = { address = "gateway/line/results", schema = "float" }
 """
+
+
+class Counting:
+    """Each second it reads the next number for each of its keys."""
+
+    replays = True
+    reaches = ()
+
+    def __init__(self, keys: int = 1) -> None:
+        self._keys = keys
+        self._last = 0
+
+    async def open(self, setup: Setup) -> None:
+        self._last = int(setup.offset or 0)
+
+    async def read(self) -> Readings:
+        await asyncio.sleep(1)
+        self._last += 1
+        readings = [Reading(self._last, f"tag-{key}") for key in range(self._keys)]
+        return Readings(readings, b"%d" % self._last)
+
+    async def ack(self) -> None:
+        pass
+
+    async def close(self) -> None:
+        pass
 
 
 @pytest.fixture(autouse=True)
@@ -52,6 +80,36 @@ async def start(mesh: SimulatedMesh, folder: Path, text: str, **actors: object) 
 
     (folder / "line.toml").write_text(HEAD + text)
     await mesh.start(("gateway", gateway))
+
+
+async def test_a_dead_letter_of_an_actor_survives_a_restart_and_is_redriven(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    calls = Counter[float]()
+    failing = {3.0}
+
+    @actor
+    def check(in_: float) -> float:
+        calls[in_] += 1
+        if in_ in failing:
+            raise ConnectionError("away")
+        return in_
+
+    simulated_mesh.allow_failures("away|dead letter")
+    text = """
+    retry = 1
+    sources.meter = { use = "counting", into = "raw" }
+    actors.step.use = "check"
+    """
+    await start(simulated_mesh, tmp_path, text, check=check)
+    await simulated_mesh.until(lambda: calls[6.0])
+    failing.clear()
+    await simulated_mesh.restart("gateway")
+    await simulated_mesh.until(lambda: calls[9.0])
+    assert calls[3.0] == 2
+    assert "dead letter" in (await simulated_mesh.command("status", check=False)).out
+    await simulated_mesh.command("consumer redrive line")
+    await simulated_mesh.until(lambda: calls[3.0] == 3)
 
 
 async def test_an_offline_gateway_computes_and_writes_its_parquet_files(
