@@ -213,7 +213,15 @@ class EvictionModel(Model):
         self.sources = [*(other for other in self.sources if other != source), source]
         if len(self.sources) > 5:
             counts = Counter(other[:-1] for other in self.sources)
-            self.sources.remove(max(self.sources, key=lambda other: max(2, counts[other[:-1]])))
+            most = max(counts.values())
+            oldest = {other[:-1]: other for other in reversed(self.sources)}
+            # Of two equally crowded routes, either may lose its oldest source.
+            allowed = (
+                [oldest[name] for name in counts if counts[name] == most] if most > 2 else self.sources[:1]
+            )
+            (evicted,) = set(self.sources) - set(self.offset.sources)
+            assert evicted in allowed
+            self.sources.remove(evicted)
 
     async def crash_and_reopen(self) -> None:
         self.offset = self.offset.copy()
