@@ -77,7 +77,9 @@ def draw_term(dice: Random, kind: str, depth: int) -> Term:
         return Term(leaf, f"{leaf}::DOUBLE" if kind == "float" else leaf)
     other = dice.choice(("float", "str", "bool"))
     ordered = dice.choice(("float", "str"))
-    number, text, truth = "float", "str", "bool"
+    number = "float"
+    text = "str"
+    truth = "bool"
     choices: dict[str, list[tuple[str, ...]]] = {
         number: [
             *((f"{{}} {sign} {{}}", f"{{}} {sign} {{}}", number, number) for sign in "+-*"),
