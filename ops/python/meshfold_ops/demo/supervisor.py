@@ -108,6 +108,7 @@ class Supervisor:
         self._operator: Node | None = None
         self._health: HealthServer | None = None
         self._ready_s = 0.0
+        self._server_version = ""
 
     async def run(self) -> tuple[int, Summary | None]:
         """Run until Ctrl-C, SIGTERM, SIGHUP or the given time.
@@ -127,6 +128,8 @@ class Supervisor:
                 )
                 self._say(f"health on http://{self._health.address}/readyz?verbose")
             await self._demo.start()
+            if self._demo.tap is not None:
+                self._server_version = server_version()
             self._ready_s = round(time.monotonic() - begin, 2)
             self._say(
                 f"ready in {self._ready_s} s; open for development: every node may read everything;"
@@ -244,7 +247,7 @@ class Supervisor:
         tap = self._demo.tap
         broker = None
         if tap is not None:
-            broker = BrokerView(server_version(), tap.frames_seen, tap.plaintext_found, tap.control_found)
+            broker = BrokerView(self._server_version, tap.frames_seen, tap.plaintext_found, tap.control_found)
         return Summary(
             ready_s=self._ready_s,
             nodes=[ProcessSummary(child.pid, **child.identity) for child in self._demo.children.values()],
