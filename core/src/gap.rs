@@ -53,6 +53,8 @@ pub enum Cause {
     Rebuild,
     /// A version of a table came after events that it applies to.
     LateVersion,
+    /// Their source did not measure. Only an `Outage` has this cause.
+    NotMeasured,
 }
 
 /// The keys whose events may be missing.

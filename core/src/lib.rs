@@ -26,6 +26,7 @@ pub mod number;
 pub mod object;
 pub mod operator;
 pub mod origin;
+pub mod outage;
 pub mod payload;
 pub mod progress;
 #[rustfmt::skip]

@@ -507,6 +507,13 @@ impl Stage {
                 gaps.add(progress.origin.writer(), gap);
             }
         }
+        if let News::Outage(outage) = &mut progress.news {
+            (self.keying.get(port))
+                .inspect(|keying| keying.adjust_outage(progress.origin.writer(), outage));
+            if let Run::Native(operator) = &mut self.run {
+                operator.on_outage(progress.origin.writer(), outage);
+            }
+        }
         let is_reset = progress.news == News::Reset;
         let reset_at =
             is_reset.then(|| out.storage_time().saturating_add(crate::progress::SKEW_MAX));

@@ -8,9 +8,10 @@ use std::mem::discriminant;
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Event, Tag};
-use crate::gap::{Gap, Scope};
+use crate::gap::{Cause, Gap, Scope};
 use crate::key::{self, FullKey};
 use crate::origin::{AHEAD, ANY_SOURCE, BOUNDED, DERIVED, EXPLICIT, NONE, Origin, OriginId, STORE};
+use crate::outage::Outage;
 
 /// How far an event time may be ahead of the time of storage and still advance a watermark, ns.
 pub const SKEW_MAX: i64 = 60_000_000_000;
@@ -113,6 +114,8 @@ pub enum News {
     Reset,
     /// The origin outlasts a `Reset`, also at a stage that gets no `Reached`.
     Keeps,
+    /// The writer has not measured. It replaces an open outage of the writer with the same id.
+    Outage(Box<Outage>),
 }
 
 /// How old an event may be when it is published.
@@ -162,15 +165,21 @@ impl News {
     /// Confine its keys to a device.
     pub fn set_device(&mut self, device: &str) {
         let confined = |key| crate::engine::with_device(key, device);
+        let below = |own: Option<&str>| {
+            let full = confined(key::join(own, None));
+            key::device(full.as_deref()).unwrap_or(device).into()
+        };
+        let confine = |scope: &mut Scope| match scope {
+            Scope::Writer => {}
+            Scope::Key(key) => *key = confined(key.take()),
+            _ => *scope = Scope::Device(below(scope.device())),
+        };
         match self {
-            Self::Writes(key, _)
-            | Self::Gap(Gap {
-                scope: Scope::Key(key),
-                ..
-            }) => *key = confined(key.take()),
-            Self::Gap(gap) if gap.scope != Scope::Writer => {
-                let full = confined(key::join(gap.scope.device(), None));
-                gap.scope = Scope::Device(key::device(full.as_deref()).unwrap_or(device).into());
+            Self::Writes(key, _) => *key = confined(key.take()),
+            Self::Gap(gap) => confine(&mut gap.scope),
+            Self::Outage(outage) => {
+                confine(&mut outage.gap.scope);
+                outage.device = Some(below(outage.device.as_deref()));
             }
             _ => {}
         }
@@ -179,12 +188,19 @@ impl News {
     /// Whether a producer may state it for a source.
     fn is_valid(&self, producer: Tag, source: u64) -> bool {
         let fits = |text: &str| text.len() <= crate::batch::TEXT_BYTES_MAX;
+        let scope_fits = |gap: &Gap| match &gap.scope {
+            Scope::Key(Some(text)) | Scope::Device(text) => fits(text),
+            _ => true,
+        };
         match self {
-            Self::Gap(Gap {
-                scope: Scope::Key(Some(text)) | Scope::Device(text),
-                ..
-            }) => fits(text),
-            Self::Gap(_) | Self::GapsEnd(_) | Self::Stopped | Self::Missing(_) => true,
+            Self::Gap(gap) => scope_fits(gap) && gap.cause != Cause::NotMeasured,
+            Self::Outage(outage) => {
+                scope_fits(&outage.gap)
+                    && outage.gap.cause == Cause::NotMeasured
+                    && outage.device.as_deref().is_none_or(fits)
+                    && source != ANY_SOURCE
+            }
+            Self::GapsEnd(_) | Self::Stopped | Self::Missing(_) => true,
             Self::Retired(_) | Self::Replayed(_) | Self::Reset => source == ANY_SOURCE,
             Self::Complete
             | Self::Expects(_)
@@ -356,6 +372,9 @@ impl Report {
             }
             match &mut news {
                 News::Reached { root, .. } if *root == MERGED_ROOT => *root = producer,
+                News::Outage(outage) if outage.gap.root == Tag::default() => {
+                    outage.gap.root = producer
+                }
                 News::Gap(gap) => {
                     if gap.root == Tag::default() {
                         gap.root = producer;

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.core import KeyState, increase
+from meshfold.core import KeyState, increase, time_weighted_mean
 from meshfold_native import (
     STORE_PRODUCER,
     Gap,
@@ -503,3 +503,85 @@ def test_a_debounce_that_another_key_has_overtaken_is_early() -> None:
     consumer.publish("plant", 45, 0, key="fast")
     consumer.publish("plant", 0, 1, key="door")
     assert consumer.results == [("door", 1, "early")]
+
+
+def outage(since: int, until: int | None = None, key: str | None = None) -> Report:
+    until_ns = None if until is None else START + until * S - 1
+    gap = Gap("not_measured", START + since * S, until_ns, scope="key" if key else "writer", key=key)
+    return Report().outage(gap, START + since * S, 0)
+
+
+def held_mean(values: mf.Pipeline[Any, Any], width: str = "100s") -> mf.Pipeline[int, Any]:
+    return values.window(width=width, aggregate=time_weighted_mean()).map(round)
+
+
+@pytest.mark.parametrize("key", ["a", None])
+def test_a_window_keeps_each_of_many_outages_until_it_is_final(key: str | None) -> None:
+    consumer = Consumer(lambda values: held_mean(values, "200s"))
+    sizes: list[int] = []
+    for at in range(0, 604, 4):
+        consumer.publish("a", at, 10)
+        consumer.publish("a", at + 1, 30)
+        consumer.report("a", at + 2, outage(at + 2, at + 4, key))
+        sizes.append(consumer.state_bytes)
+    assert (consumer.results, consumer.causes) == ([("a", 20)] * 3, [])
+    assert sizes[149] < 1.1 * sizes[49]
+
+
+def test_the_result_of_a_window_does_not_end_the_outage_that_it_is_in() -> None:
+    consumer = Consumer(lambda values: held_mean(values.window(width="10s", aggregate=mf.mean())))
+    consumer.publish("a", 0, 100)
+    consumer.report("a", 5, outage(5))
+    consumer.clock("a", 50)
+    consumer.report("a", 79, outage(5, 79))
+    consumer.publish("a", 79, 79)
+    consumer.clock("a", 100)
+    assert consumer.results == [("a", (100 + 20 * 79) // 21)]
+
+
+def test_a_value_of_another_writer_ends_an_outage_of_its_key() -> None:
+    consumer = Consumer(held_mean)
+    consumer.publish("a", 0, 100, key="k")
+    consumer.report("a", 10, outage(10))
+    consumer.publish("b", 90, 0, key="k")
+    for writer in "ab":
+        consumer.clock(writer, 100)
+    assert consumer.results == [("k", 50)]
+
+
+def test_the_outages_of_one_device_do_not_delay_the_alarm_of_a_total() -> None:
+    consumer = Consumer(
+        lambda values: (
+            values.key_by(lambda _: "all")
+            .window(width="10s", aggregate=mf.mean())
+            .hysteresis(1, 2, high_for="30s")
+            .map(int)
+        )
+    )
+    for at in range(0, 60, 10):
+        for writer in "ab":
+            consumer.publish(writer, at, 5)
+        consumer.report("b", at + 1, outage(at + 1, at + 10))
+    assert consumer.results == [("all", 0), ("all", 1)]
+
+
+def test_an_outage_loses_no_consumption() -> None:
+    consumer = Consumer(lambda values: values.window(width="100s", aggregate=increase()).map(int))
+    consumer.publish("a", 0, 10)
+    consumer.report("a", 10, outage(10, 150))
+    consumer.publish("a", 150, 70)
+    consumer.clock("a", 200)
+    assert consumer.results == [("a", 0), ("a", 60)]
+
+
+@pytest.mark.slow
+def test_outages_beyond_the_limit_taint_their_range() -> None:
+    consumer = Consumer(held_mean)
+    consumer.publish("a", 0, 10)
+    for second in (1, 2):
+        report = Report()
+        for ns in range(START + second * S, START + second * S + 66_000, 2):
+            report.outage(Gap("not_measured", ns, ns), ns, 0)
+        consumer.report("a", second, report)
+    consumer.clock("a", 100)
+    assert (consumer.results, consumer.causes) == ([("a", 10, "partial")], ["state_limit"])

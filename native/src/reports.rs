@@ -8,6 +8,7 @@
 use meshfold_core::event::Tag;
 use meshfold_core::gap::{self, AT_WATERMARK, Cause, OPEN, Scope, TIMES};
 use meshfold_core::origin::{ANY_SOURCE, Origin};
+use meshfold_core::outage::Outage;
 use meshfold_core::progress::{self, MaxAge, News};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -186,6 +187,23 @@ impl Report {
         add(this, source.unwrap_or(ANY_SOURCE), News::Gap(gap.0.clone()))
     }
 
+    /// Only the keys and the times of `gap` count.
+    fn outage<'py>(
+        this: Chained<'py>,
+        gap: &Gap,
+        stale_until_ns: i64,
+        source: u64,
+    ) -> Chained<'py> {
+        let gap::Gap {
+            scope,
+            since,
+            until,
+            ..
+        } = gap.0.clone();
+        let outage = Outage::new(scope, since, until, stale_until_ns);
+        add(this, source, News::Outage(Box::new(outage)))
+    }
+
     fn written_before(this: Chained<'_>, time_ns: Option<i64>) -> Chained<'_> {
         add(this, 0, News::WrittenBefore(time_ns))
     }
@@ -239,7 +257,7 @@ pub(crate) fn event_gap(
     Ok(progress::Report { epoch: 0, entries }.encode())
 }
 
-/// Return the gaps in a report of a producer. Their keys get the `device`.
+/// Return the gaps in a report of a producer, including its outages. Their keys get the `device`.
 #[pyfunction]
 #[pyo3(signature = (data, producer = Tag::default(), device = None))]
 pub(crate) fn report_gaps(
@@ -250,13 +268,20 @@ pub(crate) fn report_gaps(
 ) -> PyResult<Vec<Gap>> {
     let all = progress::Report::decode(data, (Tag::default(), producer), device);
     let gaps = all.ok_or_else(|| invalid(py))?.into_iter();
-    let gaps = gaps.filter_map(|progress| match progress.news {
+    let gaps = gaps.filter_map(|progress| {
+        let mut gap = match progress.news {
+            News::Gap(gap) => gap,
+            News::Outage(mut outage) => {
+                if outage.device.is_some() {
+                    outage.leave_writer();
+                }
+                outage.gap
+            }
+            _ => return None,
+        };
         // Ids are unique only within a source.
-        News::Gap(gap) => Some(Gap(gap::Gap {
-            id: gap.id ^ progress.origin.source,
-            ..gap
-        })),
-        _ => None,
+        gap.id ^= progress.origin.source;
+        Some(Gap(gap))
     });
     Ok(gaps.collect())
 }

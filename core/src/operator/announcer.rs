@@ -24,6 +24,8 @@ const EVENTS_INTERVAL: i64 = 60 * SECOND;
 
 /// See `Announcer::take_gaps`.
 const GAPS_MAX: usize = 256;
+/// So many entries with long keys fit into a frame.
+const KEYED_ENTRIES_MAX: usize = 1024;
 
 type Entries = Vec<(OriginId, News)>;
 
@@ -91,7 +93,7 @@ impl Announcer {
         let merged = self.watermarks.merged_id();
         for Progress { origin, news, .. } in self.step.drain(..) {
             match news {
-                News::Writes(..) => self.urgent.push((origin, news)),
+                News::Writes(..) | News::Outage(_) => self.urgent.push((origin, news)),
                 News::Gap(gap) => drop(self.gaps.insert((origin.writer(), gap.id), gap)),
                 News::GapsEnd(time) => drop(self.gaps_ends.insert(origin.writer(), time)),
                 News::WaitsLess(_) => self.waits_less = true,
@@ -236,7 +238,8 @@ impl Announcer {
             let entries = entries.to_vec();
             Report { epoch, entries }.encode()
         };
-        [before, after].map(|entries| entries.chunks(REPORT_ENTRIES_MAX).map(encode).collect())
+        [(before, KEYED_ENTRIES_MAX), (after, REPORT_ENTRIES_MAX)]
+            .map(|(entries, most)| entries.chunks(most).map(encode).collect())
     }
 }
 

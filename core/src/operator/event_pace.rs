@@ -213,7 +213,11 @@ impl EventPace {
             let Some((key, due)) = passed.or_else(|| self.watermarks.take_early(out)) else {
                 return;
             };
-            match self.periods.get(&key).map(|known| known.state.last) {
+            match self
+                .periods
+                .get(&key)
+                .map(|known| self.last_of(&known.state))
+            {
                 Some(last) if last <= due => self.end(&key, end, now, out),
                 Some(last) => self.watermarks.schedule(&key, last),
                 None => {}
@@ -222,9 +226,13 @@ impl EventPace {
     }
 
     fn end(&mut self, key: &Key, end: End, now: i64, out: &mut Out) {
-        let Some(period) = self.periods.take(key).map(|entry| entry.state) else {
+        let Some(mut period) = self.periods.take(key).map(|entry| entry.state) else {
             return;
         };
+        period.last = self.last_of(&period);
+        if period.last == NOTHING {
+            return;
+        }
         if end == End::Passed {
             self.watermarks.record_timer(key, period.last);
         }
@@ -236,7 +244,10 @@ impl EventPace {
         };
         match &mut self.rules {
             Rules::Pace(_) => out.release(&item),
-            Rules::Delay(delays) => delays.cancel(key),
+            Rules::Delay(delays) => {
+                delays.cancel(key);
+                item.time = period.last + 1;
+            }
         }
         // Only debounced items are in the order of their times across keys.
         let is_sorted = end == End::Passed && self.kind == Kind::Debounce;
@@ -305,10 +316,13 @@ impl Operator for EventPace {
 
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
         if self.kind == Kind::Delay || (out.is_durable() && !out.is_live) {
+            if let News::Outage(outage) = &progress.news {
+                self.add_outage(progress.origin.writer(), outage, out);
+            }
             self.watermarks.take_progress(port, progress, out);
             self.end_due(out.now, out);
             self.watermarks.pass_on(out);
-        } else if matches!(progress.news, News::Gap(_)) {
+        } else if matches!(progress.news, News::Gap(_) | News::Outage(_)) {
             out.progress(progress);
         }
     }

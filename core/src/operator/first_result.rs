@@ -118,7 +118,7 @@ impl Operator for First {
         self.pass_on(out);
     }
 
-    fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
+    fn on_progress(&mut self, port: usize, mut progress: Progress, out: &mut Out) {
         if let News::Gap(gap) = &progress.news {
             // The results no longer name the writer.
             let scope = if gap.scope == Scope::Writer {
@@ -131,6 +131,9 @@ impl Operator for First {
                 ..gap.clone()
             });
             out.progress(Progress { news, ..progress });
+        } else if let News::Outage(outage) = &mut progress.news {
+            outage.leave_writer();
+            out.progress(progress);
         } else if self.is_leading {
             self.watermarks.take_progress(port, progress, out);
             self.pass_on(out);

@@ -5,7 +5,8 @@ use serde_json::Value as Config;
 use super::{Out, Record};
 use crate::gap::{Cause, Gap, Scope};
 use crate::key;
-use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, digest};
+use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, WriterId, digest};
+use crate::outage::Outage;
 use crate::progress::News;
 
 /// Stages that pass an item on at once or never, and leave its time as it is.
@@ -128,6 +129,9 @@ impl Flow {
             News::Gap(gap) if self != Self::Delay && gap.scope == Scope::Writer => {
                 gap.scope = Scope::All;
             }
+            News::Outage(outage) if matches!(self, Self::Merge | Self::Combine) => {
+                outage.leave_writer()
+            }
             // The stored times say nothing about those that the stage will assign.
             News::Unread { since, .. } if self == Self::Retime => {
                 *since = since.and(Some(i64::MIN));
@@ -196,6 +200,18 @@ impl Keying {
             _ if expression.is_null() || expression["full_key"] == true => Self::Same,
             _ if expression["device"] == true => Self::Device,
             _ => Self::Any,
+        }
+    }
+
+    /// Give an outage all keys that the values before it may have got. That of a backtest has no remote writer.
+    pub(crate) fn adjust_outage(self, writer: WriterId, outage: &mut Outage) {
+        if matches!(self, Self::Device | Self::Any) {
+            outage.device = None;
+        }
+        match (self, &outage.gap.scope) {
+            (Self::Same, _) | (_, Scope::Writer) => {}
+            (_, Scope::Key(_)) if !writer.is_local() => outage.gap.scope = Scope::Writer,
+            _ => outage.gap.scope = outage.device.clone().map_or(Scope::All, Scope::Device),
         }
     }
 

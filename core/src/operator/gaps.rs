@@ -55,7 +55,14 @@ fn of_device(device: &str) -> u64 {
     hash(3, device)
 }
 
-fn bucket_of(gap: &Gap) -> u64 {
+/// Iterate over the buckets of the gaps that apply to a key, whoever writes it.
+pub(super) fn buckets_of(key: &Key) -> impl Iterator<Item = u64> {
+    let device = key::device(key.as_deref());
+    let devices = std::iter::successors(device, |own| Some(own.rsplit_once('/')?.0));
+    [ALL, of_key(key)].into_iter().chain(devices.map(of_device))
+}
+
+pub(super) fn bucket_of(gap: &Gap) -> u64 {
     match &gap.scope {
         Scope::Writer => SHARED,
         Scope::Key(key) => of_key(key),
@@ -221,11 +228,7 @@ impl Gaps {
 
     /// Iterate over the gaps that apply to a key, with their numbers.
     pub(super) fn find(&self, source: Source<'_>) -> impl Iterator<Item = &(u64, Gap)> {
-        let device = key::device(source.key.as_deref());
-        let devices = std::iter::successors(device, |own| Some(own.rsplit_once('/')?.0));
-        let all = [ALL, of_key(source.key)].into_iter();
-        let all = all.chain(devices.map(of_device));
-        let listed = all
+        let listed = buckets_of(source.key)
             .chain(source.is_shared.then_some(SHARED))
             .flat_map(move |bucket| {
                 let found = self.index.range((bucket, WriterId::default())..);

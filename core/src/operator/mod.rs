@@ -28,6 +28,7 @@ mod distinct;
 mod event_pace;
 pub(crate) mod expiry;
 mod fan_in;
+mod filter_input;
 mod first_result;
 pub(crate) mod flow;
 mod fold;
@@ -48,6 +49,7 @@ mod lookup_wait;
 mod mark;
 mod next_epoch;
 mod order;
+mod outages;
 mod pace;
 mod partition;
 mod probe;
@@ -142,6 +144,14 @@ pub trait Operator: Send {
 
     /// Process the progress of an origin, for a port that has a beat.
     fn on_progress(&mut self, _port: usize, _progress: Progress, _out: &mut Out) {}
+
+    /// Learn of an outage that passes an operator without watermarks.
+    fn on_outage(&mut self, _writer: WriterId, _outage: &crate::outage::Outage) {}
+
+    /// How many of its last `tables` a state of format level 3 lacks.
+    fn added_tables(&self) -> usize {
+        0
+    }
 
     /// Return where the gaps of a port are recorded, if they taint the state of its keys.
     fn state_gaps(&mut self, _port: usize) -> Option<&mut StateGaps> {
@@ -637,6 +647,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "window_count" => window::count(with),
         "window_session" => window::session(with),
         "window_time" => window::time(with),
+        "with_key" if with["filters"] == true => Ok(filter_input::build()),
         "with_key" => Ok(user_state::with_key()),
         "with_time" => user_state::with_time(with),
         _ => Err(BuildError(format!("unknown operator {kind}"))),

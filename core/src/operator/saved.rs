@@ -2,7 +2,7 @@
 //! changed since the layer before it. So the cost of saving follows the change, not the state.
 //!
 //! A layer has the stage's own bytes (`Operator::save`), of which only the last count, and a part for each `Table`.
-//! A last part has its `InputGaps`, if there are any.
+//! A further part has its `InputGaps`, if there are any. `Operator::added_tables` follow that part, which may then be empty.
 //! Each layer begins with its length, so layers are joined by appending their bytes.
 
 use super::input_gaps::InputGaps;
@@ -52,7 +52,9 @@ pub(crate) fn save_layer(
     for table in operator.tables() {
         parts.push(table.save(extent, level)?);
     }
-    parts.extend(gaps.save()?);
+    let added = parts.split_off(parts.len() - operator.added_tables());
+    parts.extend(gaps.save()?.or((!added.is_empty()).then(Vec::new)));
+    parts.extend(added);
     if extent == Extent::Whole && parts.iter().all(Vec::is_empty) {
         return Ok(Vec::new());
     }
@@ -80,11 +82,14 @@ pub(crate) fn load_layers(
         let (from, rest) = layer.split_first_chunk().ok_or_else(invalid)?;
         let parts = split(rest)?;
         let (own, parts) = parts.split_first().ok_or_else(invalid)?;
-        last_gaps = parts.get(tables.len()).copied();
-        if parts.len() != tables.len() + usize::from(last_gaps.is_some()) {
+        let required = tables.len() - operator.added_tables();
+        let (parts, rest) = parts.split_at_checked(required).ok_or_else(invalid)?;
+        last_gaps = rest.first().copied().filter(|part| !part.is_empty());
+        let added = rest.get(1..).unwrap_or_default();
+        if ![0, operator.added_tables()].contains(&added.len()) {
             return Err(invalid());
         }
-        for (table, part) in tables.iter_mut().zip(parts) {
+        for (table, part) in tables.iter_mut().zip(parts.iter().chain(added)) {
             table.push(*part);
         }
         last = Some((*from, *own));
@@ -94,7 +99,9 @@ pub(crate) fn load_layers(
         return Ok(());
     };
     for (table, layers) in operator.tables().into_iter().zip(&tables) {
-        table.load(layers)?;
+        if !layers.is_empty() {
+            table.load(layers)?;
+        }
     }
     operator.load(own)?;
     operator.adopt(from, producer);

@@ -26,11 +26,11 @@ use crate::progress::Progress;
 use crate::registry::{DropReason, STATE_EARLY, STATE_PARTIAL};
 use crate::value::Value;
 
-fn value_of(key: Key) -> Value {
+pub(super) fn value_of(key: Key) -> Value {
     key.map_or(Value::None, Value::Str)
 }
 
-struct WithKey;
+pub(super) struct WithKey;
 
 pub(super) fn with_key() -> Box<dyn Operator> {
     Box::new(WithKey)

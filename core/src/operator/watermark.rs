@@ -403,6 +403,7 @@ impl Watermarks {
         self.has_tick = origin.name == passing::TICK || matches!(news, News::Retired(_));
         match news {
             News::GapsEnd(time) => return self.take_gaps_end(writer.1, time, out),
+            News::Outage(outage) => return self.pass_outage(writer.1, outage, out),
             News::Retired(time) if self.clock.watermark => self.end_all_gaps(writer.1, time, out),
             _ if self.clock.watermark && !matches!(news, News::Gap(_) | News::Reset) => {}
             News::Reached { .. } | News::Writes(..) if self.clock.has_own_time() => {}

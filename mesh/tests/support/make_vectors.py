@@ -195,7 +195,9 @@ def report_cases() -> list[Case]:
         ("a further byte", "00 00 00"),
         ("cut off", "00 01 00 00 06"),
         ("the epoch 65,536", "808004 00"),
-        ("an unknown kind", "00 01 00 00 15"),
+        ("an unknown kind", "00 01 00 00 16"),
+        ("a gap with the cause of an outage", Report().gap(Gap("not_measured", 1, 2)).encode().hex()),
+        ("an outage with another cause", f"00 01 01 00 15 03 0c 00 02 04 00 {TAG.hex()} 06 08 00"),
         ("the reserved kind", "00 01 00 00 0d 00 00"),
         ("the bool 2", "00 01 00 00 0b 02"),
         ("a key that is not UTF-8", "00 01 00 00 01 01 01 ff 00"),
@@ -233,6 +235,11 @@ def report_cases() -> list[Case]:
             [1, 0, "gaps end", 5],
             [0, 0, "waits less", 6],
             epoch=300,
+        ),
+        valid(
+            "an outage",
+            bytes.fromhex(f"00 01 01 00 15 03 0f 00 02 04 00 {TAG.hex()} 06 08 010164"),
+            [1, 0, "outage", 3, 15, "writer", 1, 2, False, TAG, 3, 4, "d"],
         ),
         *(
             gap(f"the cause {cause}", Gap(cause, 1, 2, id=3), 3, cause, "writer", 1, 2, False)

@@ -63,6 +63,7 @@ KINDS = {
     18: ("waits less", "int", "0"),
     19: ("reset", "", "all"),
     20: ("keeps", "", "one"),
+    21: ("outage", "uint uint scope int int bool tag int int string?", "one"),
 }
 VARIANTS = {
     "age": [("declared", "int"), ("not declared", ""), ("unbounded", "")],
@@ -232,6 +233,7 @@ def progress_report(case: Fields) -> Fields:
     except (Refused, UnicodeDecodeError):
         raise Refused("batch") from None
     need(sum(item[0] == ALL_SOURCES and item[2] == "gap" for item in items) <= 64, "batch")
+    need(all(item[4] == 15 for item in items if item[2] == "outage"), "batch")
     return {"epoch": epoch, "items": items}
 
 

@@ -418,20 +418,21 @@ def distinct(expire: str | None = None) -> _Operator:
 
 
 class _KeyedFilter(Fold):
-    """Takes a key and a value. `step(state, value)` returns the next state of the key,
-    or None if the value does not pass.
+    """Takes a key, a value, and whether that follows an outage. `step(state, value)` returns the next state
+    of the key, or None if the value does not pass.
     """
 
     def fresh(self) -> Self:
         return type(self)(self._step, None)
 
-    def __call__(self, pair: tuple[str | None, Any]) -> bool:
-        if self._undo is not None and pair[0] not in self._undo and pair[0] in self._states:
+    def __call__(self, row: tuple[str | None, Any, bool]) -> bool:
+        key, value, _ = row
+        if self._undo is not None and key not in self._undo and key in self._states:
             # The step may change the state in place.
-            self._undo[pair[0]] = copy.copy(self._states[pair[0]])
-        state = self._step(self._states.get(pair[0]), pair[1])
+            self._undo[key] = copy.copy(self._states[key])
+        state = self._step(self._states.get(key), value)
         if state is not None:
-            self._set(pair[0], state)
+            self._set(key, state)
         return state is not None
 
     def behind(self, values: Pipeline[Any]) -> Pipeline[Any]:
@@ -440,6 +441,16 @@ class _KeyedFilter(Fold):
             computed("filter", self, "filter"),
             computed("map", field(1), "map"),
         )
+
+
+class _MeasurementFilter(_KeyedFilter):
+    """Forgets the state of a key after an outage."""
+
+    def __call__(self, row: tuple[str | None, Any, bool]) -> bool:
+        key, _, follows_outage = row
+        if follows_outage:
+            self._remove(key)
+        return super().__call__(row)
 
 
 def _field_of(given: Any, name: str | None) -> Any:
@@ -452,7 +463,8 @@ def _field_of(given: Any, name: str | None) -> Any:
 def deadband(by: Number, field: str | None = None) -> _Operator:
     """Passes a number only if it differs by at least `by` from the last one passed for its key.
 
-    The first number of a key always passes, and null and NaN never do. `field` names the number in a record.
+    The first number of a key always passes, as does the first after a period that was not measured. Null and
+    NaN never do. `field` names the number in a record.
     """
     require(by > 0, f"a deadband cannot be {by}", "use more than 0, or the template distinct")
 
@@ -462,7 +474,7 @@ def deadband(by: Number, field: str | None = None) -> _Operator:
         passes = not math.isnan(number) if last is None else abs(number - last) >= by
         return number if passes else None
 
-    return _Operator(lambda values, _: _KeyedFilter(deadband, None).behind(values), field=field)
+    return _Operator(lambda values, _: _MeasurementFilter(deadband, None).behind(values), field=field)
 
 
 @_operator("in T", "out T", state=["field"], field="id")

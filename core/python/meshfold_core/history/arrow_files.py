@@ -8,19 +8,20 @@ holds the route, and its final, empty batch holds the gaps.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import IO, Any, Final, TypeVar
 
 from meshfold_core.errors import ConfigError, DecodeError, WiringError
 from meshfold_core.formats import Format
-from meshfold_core.history.gap import Gap
+from meshfold_core.history.gap import Gap, LossReason
 from meshfold_core.history.layout import Layout
 from meshfold_core.history.table import row_counts, table_of
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import NEWEST_LEVEL, EarlierShape, VersionedCodec
 from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_native import pack_events, unpack_events, with_payload
 
@@ -39,7 +40,20 @@ _ROUTE: Final = b"meshfold.route"
 _SCHEMA: Final = b"meshfold.schema"
 _GAPS: Final = b"meshfold.gaps"
 _DAMAGED: Final[tuple[type[BaseException], ...]] = (*CODEC_ERRORS, OSError, WiringError, DecodeError)
-_GAP_LIST: Final = Codec("history.gaps", list[Gap], "json")
+
+
+@dataclass(frozen=True)
+class _GapOfLevel3(Gap):
+    reason: LossReason
+
+
+_GAP_LIST: Final = VersionedCodec(
+    "history.gaps",
+    list[Gap],
+    "json",
+    since=4,
+    earlier=[EarlierShape(3, list[_GapOfLevel3], lambda gaps: [Gap(*astuple(gap)) for gap in gaps])],
+)
 
 
 def _table_with_ids(layout: Layout, events: Sequence[Event[Any]]) -> Any:
@@ -94,7 +108,7 @@ class ArrowFile:
     def finish(self, gaps: Sequence[Gap]) -> None:
         """Write the end of the file."""
         end = pa.RecordBatch.from_pylist([], self._schema)
-        self._writer.write_batch(end, custom_metadata={_GAPS: _GAP_LIST.encode(list(gaps))})
+        self._writer.write_batch(end, custom_metadata={_GAPS: _GAP_LIST.encode(list(gaps), NEWEST_LEVEL)})
         self._writer.close()
 
 

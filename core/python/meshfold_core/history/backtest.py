@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Any
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.history.gap import Gap
 from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.operators.actor_waiting import GraphWorkers
-from meshfold_native import declare, push_events, set_replay_time
+from meshfold_native import Gap as ReportedGap
+from meshfold_native import Report, declare, push_events, push_progress, set_replay_time
 
 if TYPE_CHECKING:
     from meshfold_core.payloads.payloads import Payloads
@@ -30,11 +32,13 @@ Events = list[Event[Any]]
 
 
 def run_backtest(
-    build: Callable[[Graph], object], inputs: Sequence[tuple[Route[Any], Events]], payloads: Payloads | None
+    build: Callable[[Graph], object],
+    inputs: Sequence[tuple[Route[Any], Events, Sequence[Gap]]],
+    payloads: Payloads | None,
 ) -> dict[Route[Any], Events]:
     """Return the events of each route that the operators write. See `History.through`."""
     require_plain("a history", build)
-    arrivals = list(heapq.merge(*(events for _, events in inputs), key=attrgetter("ingest_time")))
+    arrivals = list(heapq.merge(*(events for _, events, _ in inputs), key=attrgetter("ingest_time")))
     clock = LogClock()
     clock.wall_ns = arrivals[0].ingest_time if arrivals else 0
     with (
@@ -43,12 +47,14 @@ def run_backtest(
     ):
         with graph.part("pipeline") as part:
             build(graph)
-        for route, _ in inputs:
+        for route, *_ in inputs:
             _require_read(route, part.input_routes)
             declare(graph, route)
         outputs: dict[Route[Any], Events] = {route: [] for route in part.output_routes}
         for route, events in outputs.items():
             graph.observe(route, events.append)
+        for route, _, gaps in inputs:
+            _push_outages(graph, route, gaps)
         _feed(graph, clock, arrivals)
         graph.finish()
         count, failures = graph.failures()
@@ -66,6 +72,16 @@ def _require_read(route: Route[Any], read: Sequence[Route[Any]]) -> None:
             fix="install the operators on the graph that the function receives",
             item=route.text,
         )
+
+
+def _push_outages(graph: Graph, route: Route[Any], gaps: Sequence[Gap]) -> None:
+    for gap in gaps:
+        if gap.reason == "not_measured" and gap.since is not None:
+            own = ReportedGap(
+                gap.reason, gap.since, gap.until, scope="all" if gap.key is None else "key", key=gap.key
+            )
+            report = Report().outage(own, gap.since, 0).encode()
+            push_progress(graph, route, report, bytes(8), bytes(8), gap.device)
 
 
 def _feed(graph: Graph, clock: LogClock, arrivals: Events) -> None:

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal
 
-__all__ = ("Gap", "GapReason", "time_text")
+__all__ = ("Gap", "GapReason", "LossReason", "time_text")
 
-GapReason = Literal[
+LossReason = Literal[
     "expired",
     "lost",
     "no_key",
@@ -28,6 +28,7 @@ GapReason = Literal[
     "retired",
     "rebuild",
 ]
+GapReason = Literal[LossReason, "not_measured"]
 
 _WHY: Final[dict[GapReason, str]] = {
     "expired": "have expired",
@@ -66,6 +67,7 @@ class Gap:
     """A run of missing events, or a time in which the results of a pipeline may be missing or incomplete.
 
     Their own timestamps are unknown, so `since` and `until` are usually those of the neighbouring events.
+    With the reason `not_measured`, nothing is lost: a tag was bad, or its source did not run.
     """
 
     route: str
@@ -85,10 +87,15 @@ class Gap:
     def __str__(self) -> str:
         since = "" if self.since is None else f" from {time_text(self.since)}"
         until = "" if self.until is None else f" up to {time_text(self.until)}"
-        if self.reason in _BECAUSE:
+        if self.reason not in _WHY:
             parts = {"device": self.device, "key": self.key, "producer": self.producer}
             whose = ", ".join(f"{name} {part!r}" for name, part in parts.items() if part is not None)
-            text = f"events of {self.route}{since}{until} may be missing or incomplete"
-            text += f": {_BECAUSE[self.reason]}" + (f" ({whose})" if whose else "")
+            if self.reason == "not_measured":
+                text = f"values for {self.route}{since}{until} were not measured"
+                text += ": a tag was bad, or its source did not run"
+            else:
+                text = f"events of {self.route}{since}{until} may be missing or incomplete"
+                text += f": {_BECAUSE[self.reason]}"
+            text += f" ({whose})" if whose else ""
             return text if self.producer is None else f"{text}, as a writer of the route reports"
         return f"{self.events or 'some'} events of {self.route}{since}{until} {_WHY[self.reason]}"

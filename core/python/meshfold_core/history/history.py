@@ -151,7 +151,8 @@ class History(Generic[T]):
         The graph's clock follows the publish time of each event, so timers fire without real waiting. All
         windows close at the end. The clock advances only when all actors are idle, so their execution mode
         does not change the results. On routes with `retention`, stages such as `debounce` and `lookup_join`
-        use event time, as they do in a consumer.
+        use event time, as they do in a consumer. Stages that hold a value leave out the `gaps` that were not
+        measured.
 
         Lazy payloads are fetched when a function or an actor needs them. That requires the node that returned
         the history to be running, and blocks, so do not call this in the node's event loop.
@@ -163,7 +164,8 @@ class History(Generic[T]):
         """
         histories = (self, *others)
         payloads = next(filter(None, (history._payloads for history in histories)), None)
-        outputs = run_backtest(build, [(history.route, history._arrived) for history in histories], payloads)
+        inputs = [(history.route, history._arrived, history.gaps) for history in histories]
+        outputs = run_backtest(build, inputs, payloads)
         gaps = [gap for history in histories for gap in history.gaps]
         return Outputs(
             {route: History(route, events, gaps, payloads=payloads) for route, events in outputs.items()}

@@ -621,6 +621,7 @@ def time_weighted_mean(*, of: Expr | None = None) -> Aggregate[float]:
     """The mean over the duration of a window of event time, in which each value holds until the next one.
 
     The window begins with the last value of the key before it. Without one, it begins with its first value.
+    A period that the source of the values did not measure is left out.
 
     >>> with graph.pipe(celsius).window(width="1us", aggregate=time_weighted_mean()).stream() as means:
     ...     numbers = graph.publish_many(celsius, [20.0, 30.0, 40.0], times=[0, 900, 1_500])

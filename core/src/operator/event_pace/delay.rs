@@ -2,7 +2,10 @@
 //!
 //! It turns each number into a level: 1 at or above `high`, -1 at or below `low`, and otherwise 0. A level with a delay
 //! passes as 0, which changes no state, and begins a period. Another level cancels that. Otherwise the level is emitted
-//! at the end of the period, with that time. Nothing else measures the delay, so removing a period suspends it.
+//! at the end of the period, with that time.
+//!
+//! A delay pauses in an outage. The held item has the time and the origin of the key's latest number, and `Period::last`
+//! includes the outages before that time.
 //!
 //! Periods are in event time for all inputs. Those that are not from a store may never report their progress, so their
 //! periods also end by the steady clock.
@@ -12,11 +15,14 @@ use serde_json::Value as Config;
 
 use super::{End, EventPace, Kind, Period, Rules};
 use crate::expr::Expr;
+use crate::gap::Scope;
 use crate::operator::hysteresis::{check_limits, number_of};
 use crate::operator::keyed::{Key, Keyed, keys_default};
+use crate::operator::outages::Outages;
 use crate::operator::watermark::{Beat, Clock, NOTHING, TimeSettings};
 use crate::operator::{BuildError, Item, Operator, Out, Table, config};
-use crate::origin::DERIVED;
+use crate::origin::{DERIVED, WriterId};
+use crate::outage::{Outage, Unmeasured};
 use crate::registry::{STATE_EARLY, STATE_PARTIAL};
 use crate::value::Value;
 
@@ -50,6 +56,7 @@ pub(super) struct Delays {
     high: f64,
     of: Expr,
     levels: [Delay; 2],
+    outages: Outages,
 }
 
 pub(in crate::operator) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -71,6 +78,7 @@ pub(in crate::operator) fn build(with: &Config) -> Result<Box<dyn Operator>, Bui
         low: given.low,
         high: given.high,
         of: given.of.unwrap_or(Expr::Value),
+        outages: Outages::default(),
         levels: [(LOW, given.low_for), (HIGH, given.high_for)].map(|(level, ns)| Delay {
             level,
             ns,
@@ -133,11 +141,62 @@ impl Delays {
     /// See `Operator::tables`.
     pub(super) fn tables(&mut self) -> Vec<&mut dyn Table> {
         let levels = self.levels.iter_mut();
-        (levels.map(|delay| &mut delay.deadlines as &mut dyn Table)).collect()
+        let deadlines = levels.map(|delay| &mut delay.deadlines as &mut dyn Table);
+        deadlines.chain([self.outages.table()]).collect()
+    }
+
+    /// Return the time in which an item is not held.
+    fn unmeasured(&self, held: &Item) -> Unmeasured {
+        let outages = self
+            .outages
+            .find(&held.key, held.origin.writers(), held.time);
+        Unmeasured::new(outages, &[held.time])
     }
 }
 
 impl EventPace {
+    /// Return the last ns of a period. `NOTHING` if it is a delay in an outage that has not ended.
+    pub(super) fn last_of(&self, period: &Period) -> i64 {
+        match (&self.rules, &period.item) {
+            (Rules::Delay(delays), Some(held)) => {
+                delays.unmeasured(held).postpone(held.time, period.last)
+            }
+            _ => period.last,
+        }
+    }
+
+    #[cold]
+    pub(super) fn add_outage(&mut self, writer: WriterId, outage: &Outage, out: &mut Out) {
+        let Rules::Delay(delays) = &mut self.rules else {
+            return;
+        };
+        if delays.outages.set(writer, outage) {
+            let passed = self.watermarks.least();
+            let since = |period: &Period| {
+                period
+                    .item
+                    .as_ref()
+                    .map_or(passed, |it| passed.min(it.time))
+            };
+            let earliest = self.periods.iter().map(|(_, it)| since(&it.state)).min();
+            let given_up = delays.outages.sweep(|_, scope| match scope {
+                Scope::Key(key) => self.periods.get(key).map_or(passed, |it| since(&it.state)),
+                _ => earliest.unwrap_or(passed),
+            });
+            self.watermarks.give_up_outages(given_up, out);
+        }
+        let resumed = match &outage.gap.scope {
+            _ if outage.gap.is_open() => Vec::new(),
+            Scope::Key(key) => vec![key.clone()],
+            _ => self.periods.iter().map(|(key, _)| key.clone()).collect(),
+        };
+        for key in resumed {
+            if let Some(last) = self.periods.get(&key).map(|it| self.last_of(&it.state)) {
+                self.watermarks.schedule(&key, last);
+            }
+        }
+    }
+
     /// Take an item of `Kind::Delay`.
     pub(super) fn take_level(&mut self, mut item: Item, out: &mut Out) {
         let Rules::Delay(delays) = &self.rules else {
@@ -157,7 +216,7 @@ impl EventPace {
         self.watermarks.record_publication(&mut item, time, out);
         self.watermarks.advance(&arrival, out);
         self.end_due(item.ingest, out);
-        if (self.periods.get(&key)).is_some_and(|known| time > known.state.last) {
+        if (self.periods.get(&key)).is_some_and(|known| time > self.last_of(&known.state)) {
             self.end(&key, End::Forced, item.ingest, out);
         }
         self.watermarks.check_timers(&mut item, &arrival, out);
@@ -166,7 +225,7 @@ impl EventPace {
             self.watermarks.omit_results(&key, time, until, out);
         }
         let passes = level.map(|level| self.delay(&item, level, arrival.own_watermark, out));
-        let due = (self.periods.get(&key)).map_or(time, |known| known.state.last);
+        let due = (self.periods.get(&key)).map_or(time, |known| self.last_of(&known.state));
         self.watermarks.schedule(&key, due);
         if let Some(level) = passes {
             self.set_origin(&key, &mut item, NOTHING, out);
@@ -187,6 +246,11 @@ impl EventPace {
                 && held.value.same(&Value::Int(level))
                 && item.time >= entry.state.first.saturating_sub(self.ns)
             {
+                let paused_ns = delays.unmeasured(held).between(held.time, item.time);
+                entry.state.last =
+                    (entry.state.last.saturating_add_unsigned(paused_ns)).min(NOTHING - 1);
+                held.time = held.time.max(item.time);
+                held.origin.clone_from(&item.origin);
                 held.inherit(item);
                 return BETWEEN;
             }
@@ -199,7 +263,6 @@ impl EventPace {
         };
         let last = item.time.saturating_add(delay.ns - 1).min(NOTHING - 1);
         let mut held = item.clone().made().with(Value::Int(level));
-        held.time = last + 1;
         if last <= watermark && !item.origin.has(DERIVED) {
             // Another key of its origin is ahead by more than the delay, so its timer waits for nothing.
             held.mark(STATE_EARLY);

@@ -12,6 +12,7 @@ use crate::operator::gaps::Source;
 use crate::operator::keyed::Key;
 use crate::operator::{Item, Out};
 use crate::origin::{ANY_SOURCE, WriterId};
+use crate::outage::Outage;
 use crate::progress::{News, SKEW_MAX};
 use crate::registry::STATE_PARTIAL;
 
@@ -347,6 +348,41 @@ impl Watermarks {
         self.pass_extension(writer, gap, UNKNOWN, out);
     }
 
+    /// Pass an outage on. The results of the items before it count as values from before it.
+    pub(super) fn pass_outage(&self, writer: WriterId, mut outage: Box<Outage>, out: &mut Out) {
+        let results_of = |time: i64| {
+            let time = time.clamp(TIMES.0, TIMES.1);
+            (self.widen)(time, time)
+        };
+        outage.stale_until = results_of(outage.stale_until).1;
+        if self.state.has_shared_keys && !matches!(outage.gap.scope, Scope::Key(_)) {
+            // Any key may depend on the writer. One that has a result in the next window is still measured.
+            outage.leave_writer();
+            outage.applies_from = results_of(outage.stale_until.saturating_add(1)).0;
+        }
+        self.tell(writer.origin(0), News::Outage(outage), out);
+    }
+
+    /// Record what `Outages::sweep` has returned.
+    pub(in crate::operator) fn give_up_outages(
+        &mut self,
+        gap: Option<(WriterId, Gap)>,
+        out: &mut Out,
+    ) {
+        if let Some((writer, gap)) = gap {
+            out.found(writer, &gap);
+            self.set_gap(writer, &gap, out);
+        }
+    }
+
+    /// Return a time before which nothing is due, and no known origin has further items.
+    pub(in crate::operator) fn least(&self) -> i64 {
+        let due = self.waiting.iter().map(|(_, due, _)| *due);
+        let origins = self.origins.range(..).map(|(_, known)| known);
+        let origins = origins.filter(|it| it.indexed.is_some() || it.is_behind);
+        (origins.map(|it| it.watermark).chain(due).min()).unwrap_or(UNKNOWN)
+    }
+
     /// Return a gap with the keys and times of the results that the missing items would have been part of.
     fn gap_in_results(&self, gap: &Gap) -> Gap {
         let mut gap = gap.clone();
@@ -490,13 +526,9 @@ impl Watermarks {
                 self.end_gaps(writer, self.now, |gap| gap.cause == Cause::Behind, out);
             }
         }
-        let due = self.waiting.iter().map(|(_, due, _)| *due);
-        let origins = self.origins.range(..).map(|(_, known)| known);
-        let origins = origins.filter(|it| it.indexed.is_some() || it.is_behind);
-        let least = origins.map(|it| it.watermark).chain(due).min();
         let reach = self.clock.lookback.saturating_add(self.clock.grace);
         let reach = reach.saturating_add(self.clock.horizon);
-        let passed = least.unwrap_or(UNKNOWN).saturating_sub(reach);
+        let passed = self.least().saturating_sub(reach);
         self.gaps.forget(passed);
         self.producer_gaps.forget(passed);
     }

@@ -51,6 +51,17 @@ impl Default for KeyTime {
 }
 
 impl KeyTime {
+    fn add_source(&mut self, writer: WriterId) {
+        if writer.producer != STORE
+            && writer != WriterId::default()
+            && !self.sources.contains(&writer)
+        {
+            let excess = self.sources.len().saturating_sub(WRITERS_MAX - 1);
+            self.sources.drain(..excess);
+            self.sources.push(writer);
+        }
+    }
+
     /// Return its element of `Watermarks::early`.
     pub(super) fn early_place(&self, key: &Key) -> Option<(WriterId, i64, Key)> {
         self.last.as_ref()?.place(key)
@@ -86,13 +97,8 @@ impl Watermarks {
         let known = &mut self.keys.touch(key).state;
         (known.writers).retain(|other| *other < PORTS || origins.get(other).is_some());
         let writer = origins.get(&number).map(|known| known.id.writer());
-        if let Some(writer) = writer.filter(|it| {
-            it.producer != STORE && *it != WriterId::default() && !known.sources.contains(it)
-        }) {
-            known
-                .sources
-                .drain(..known.sources.len().saturating_sub(WRITERS_MAX - 1));
-            known.sources.push(writer);
+        if let Some(writer) = writer {
+            known.add_source(writer);
         }
         if known.writers.len() + 2 >= WRITERS_MAX {
             // A key with so many writers waits for all origins.
@@ -124,6 +130,15 @@ impl Watermarks {
             self.trim(RESTING_MIN.max(self.waiting.len()), 2, key);
         }
         floor
+    }
+
+    /// Add to `sources_of` a key that any origin may write, whose writers are not recorded otherwise.
+    pub(in crate::operator) fn add_source(&mut self, key: &Key, writer: WriterId) {
+        if !self.sources_of(key).contains(&writer)
+            && let Some(entry) = self.keys.get_mut(key)
+        {
+            entry.state.add_source(writer);
+        }
     }
 
     /// Forget the oldest keys with nothing due, as far as there are more than `most`, but not `kept`.

@@ -8,11 +8,12 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::meter::{Meter, Sample};
+use super::meter::{Last, Meter, Sample};
 use super::top::{Ranked, Top};
 use crate::expr::Fault;
 use crate::operator::fold::{Numbers, Running};
 use crate::operator::{Aggregate, BuildError, Chunk, Item};
+use crate::outage::Outage;
 use crate::value::Value;
 
 enum Measure {
@@ -54,16 +55,16 @@ impl Partial {
 
 /// For each measure of a meter, the last number before a window. Empty stands for none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Before(Vec<Option<f64>>);
+pub(super) struct Before(Vec<Last>);
 
 impl Partials {
     /// Make the last numbers among these items those before a later window.
     pub(super) fn carry(&self, before: &mut Before) {
-        before.0.resize(self.0.len(), None);
+        before.0.resize(self.0.len(), Last::None);
         for (partial, before) in self.0.iter().zip(&mut before.0) {
             if let Partial::Samples(samples) = partial {
                 let last = samples.iter().max_by_key(|(time, _)| *time);
-                *before = last.map(|(_, number)| *number).or(*before);
+                *before = last.copied().map_or(*before, Last::Dated);
             }
         }
     }
@@ -139,6 +140,11 @@ impl Content {
     /// Whether a result depends on the last items before its window.
     pub(super) fn has_meters(&self) -> bool {
         (self.measures.iter()).any(|measure| matches!(measure, Measure::Meter(_)))
+    }
+
+    /// Whether a result depends on outages.
+    pub(super) fn holds_values(&self) -> bool {
+        (self.measures.iter()).any(|it| matches!(it, Measure::Meter(meter) if meter.holds_values()))
     }
 
     /// Return what the measures need of an item.
@@ -260,12 +266,13 @@ impl Content {
         partials: Partials,
         bounds: (i64, i64),
         before: &Before,
+        outages: &[&Outage],
     ) -> Result<Value, Fault> {
         let pairs = self.measures.iter().zip(partials.0).enumerate();
         self.each(pairs.map(|(place, pair)| match pair {
             (Measure::Meter(meter), Partial::Samples(samples)) => {
-                let before = before.0.get(place).copied().flatten();
-                Ok(meter.value(samples, bounds, before))
+                let before = before.0.get(place).and_then(Last::sample);
+                Ok(meter.value(samples, bounds, before, outages))
             }
             (_, Partial::Values(mut values)) => {
                 values.sort_by_key(|(time, _)| *time);
@@ -288,6 +295,6 @@ impl Content {
         }
         let mut partials = self.begin();
         inputs.for_each(|input| self.push(&mut partials, 0, input));
-        self.result(partials, (0, 0), &Before::default())
+        self.result(partials, (0, 0), &Before::default(), &[])
     }
 }

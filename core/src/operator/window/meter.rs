@@ -2,13 +2,14 @@
 //!
 //! Each continues from the last number before its window, so nothing is lost between adjacent windows.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use crate::expr::{Expr, Fault};
 use crate::number::Number;
 use crate::operator::fold::Missing;
 use crate::operator::{BuildError, Item, config};
+use crate::outage::{Outage, Unmeasured};
 use crate::value::Value;
 
 #[derive(Clone, Copy, Deserialize)]
@@ -31,7 +32,30 @@ pub(super) struct Meter {
 /// An event time and a number that is not NaN.
 pub(super) type Sample = (i64, f64);
 
+/// The last number before a window.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) enum Last {
+    None,
+    /// From a state of format level 3, which precedes all outages.
+    Undated(f64),
+    Dated(Sample),
+}
+
+impl Last {
+    pub(super) fn sample(&self) -> Option<Sample> {
+        match *self {
+            Self::None => None,
+            Self::Undated(number) => Some((i64::MIN, number)),
+            Self::Dated(sample) => Some(sample),
+        }
+    }
+}
+
 impl Meter {
+    pub(super) fn holds_values(&self) -> bool {
+        matches!(self.what, What::TimeWeightedMean)
+    }
+
     /// Compile the form of an aggregate. None if it is another kind.
     pub(super) fn compile(form: &Config) -> Result<Option<Self>, BuildError> {
         let is_meter = What::deserialize(&form["what"]).is_ok();
@@ -50,14 +74,17 @@ impl Meter {
         &self,
         mut samples: Vec<Sample>,
         (start, end): (i64, i64),
-        before: Option<f64>,
+        before: Option<Sample>,
+        outages: &[&Outage],
     ) -> Value {
         samples.sort_by_key(|(time, _)| *time);
-        samples.splice(..0, before.map(|number| (start, number)));
+        samples.splice(..0, before.map(|(time, number)| (time.min(start), number)));
         self.missing.result(Number::Float(match self.what {
             What::Increase if samples.is_empty() => f64::NAN,
             What::Increase => increase(&samples),
-            What::TimeWeightedMean => time_weighted_mean(&samples, end.saturating_add(1)),
+            What::TimeWeightedMean => {
+                time_weighted_mean(&samples, (start, end.saturating_add(1)), outages)
+            }
         }))
     }
 }
@@ -75,14 +102,19 @@ fn increase(samples: &[Sample]) -> f64 {
     })
 }
 
-/// Each number holds until the next one, and the last until `until`.
+/// Each number holds until the next one, and the last until `until`, but not in an outage.
 #[allow(clippy::cast_precision_loss, reason = "weights")]
-fn time_weighted_mean(samples: &[Sample], until: i64) -> f64 {
-    let Some((first, _)) = samples.first() else {
-        return f64::NAN;
-    };
-    let ends = samples[1..].iter().map(|(time, _)| *time).chain([until]);
-    let held = samples.iter().zip(ends).filter(|((from, _), to)| from < to);
-    let areas = held.map(|((from, number), to)| number * to.abs_diff(*from) as f64);
-    areas.sum::<f64>() / until.abs_diff(*first) as f64
+fn time_weighted_mean(samples: &[Sample], (start, until): (i64, i64), outages: &[&Outage]) -> f64 {
+    let times: Vec<_> = samples.iter().map(|(time, _)| *time).collect();
+    let unmeasured = Unmeasured::new(outages.iter().copied(), &times);
+    let (mut area, mut measured_ns) = (0.0, 0_u64);
+    for ((time, number), to) in samples.iter().zip(times.iter().skip(1).chain([&until])) {
+        let (from, to) = (start.max(*time), start.max(*time).max(*to));
+        let ns = to.abs_diff(from) - unmeasured.between(from, to);
+        if ns > 0 {
+            area += number * ns as f64;
+            measured_ns += ns;
+        }
+    }
+    area / measured_ns as f64
 }

@@ -6,6 +6,7 @@
 
 mod known_keys;
 mod limits;
+mod outages;
 mod provisional;
 mod rows;
 
@@ -22,14 +23,15 @@ use crate::format_level::FormatLevel;
 use crate::gap::Cause;
 use crate::operator::chunk::{Chunk, Ran};
 use crate::operator::keyed::{Key, Keyed, Undone};
+use crate::operator::outages::Outages;
 use crate::operator::producers::{Usage, party_of};
 use crate::operator::sorted::Sorted;
 use crate::operator::watermark::{
     self, Arrival, Beat, Clock, NOTHING, UNKNOWN, Waiting, Watermarks,
 };
 use crate::operator::{BuildError, Item, Lead, Operator, Out, Table, load, save};
-use crate::origin::{Origin, digest};
-use crate::progress::Progress;
+use crate::origin::{Origin, SHARED, digest};
+use crate::progress::{News, Progress};
 use crate::registry::{DropReason, STATE_EARLY};
 use crate::value::Value;
 
@@ -85,6 +87,7 @@ pub(super) struct Windowed<S> {
     updates: Sorted<u64, (Key, Place)>,
     timers: BTreeSet<(i64, Key)>,
     items: Usage,
+    outages: Outages,
     /// Whether anything takes its provisional results.
     is_provisional: bool,
 }
@@ -130,6 +133,7 @@ impl<S: Shape> Windowed<S> {
             updates: Sorted::default(),
             timers: BTreeSet::new(),
             items: Usage::default(),
+            outages: Outages::default(),
             is_provisional: false,
         }
     }
@@ -152,6 +156,9 @@ impl<S: Shape> Windowed<S> {
             self.state.ahead += 1;
             return reject(item, DropReason::Ahead, out);
         };
+        if item.origin.has(SHARED) && self.content.holds_values() {
+            self.watermarks.add_source(&key, item.origin.id.writer());
+        }
         let known = self.keys.get(&key).map(|known| &known.state);
         let (number, done) = known.map_or((u64::MAX, UNKNOWN), |open| (open.number, open.done));
         let closed = self.closed_by(&arrival).max(done);
@@ -410,7 +417,12 @@ impl<S: Shape> Windowed<S> {
         implies: i64,
         out: &mut Out,
     ) -> Option<Item> {
-        let result = summary?.result(&self.content, (pane.start, pane.end), before);
+        let mut outages = Vec::new();
+        if !self.outages.is_empty() {
+            let writers = self.watermarks.sources_of(key).iter().copied();
+            outages.extend(self.outages.find(key, writers, pane.start));
+        }
+        let result = summary?.result(&self.content, (pane.start, pane.end), before, &outages);
         let failed = |fault| {
             out.fail_result(fault, (key.clone(), pane.end));
             self.watermarks
@@ -509,6 +521,9 @@ impl<S: Shape> Operator for Windowed<S> {
 
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
         self.state.offset = out.storage_offset();
+        if let News::Outage(outage) = &progress.news {
+            self.add_outage(progress.origin.writer(), outage, out);
+        }
         self.watermarks.take_progress(port, progress, out);
         self.sweep(out.now, out);
     }
@@ -565,8 +580,14 @@ impl<S: Shape> Operator for Windowed<S> {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        self.watermarks
-            .with_tables([&mut self.keys, &mut self.slices, &mut self.updates])
+        let mut tables =
+            (self.watermarks).with_tables([&mut self.keys, &mut self.slices, &mut self.updates]);
+        tables.extend(self.content.holds_values().then_some(self.outages.table()));
+        tables
+    }
+
+    fn added_tables(&self) -> usize {
+        self.content.holds_values().into()
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
@@ -605,6 +626,7 @@ impl<S: Shape> Operator for Windowed<S> {
             Undone::Returns => self.items += &slice.held(),
         });
         self.updates.roll_back();
+        self.outages.table().roll_back();
         self.watermarks.roll_back();
         self.state = self.at_savepoint;
         Ok(())

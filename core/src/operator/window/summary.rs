@@ -17,6 +17,7 @@ use crate::operator::chunk::Parents;
 use crate::operator::fold::Numbers;
 use crate::operator::producers::{Usage, party_of};
 use crate::operator::{Chunk, Item};
+use crate::outage::Outage;
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::value::Value;
 
@@ -205,9 +206,10 @@ impl Summary {
         content: &Content,
         bounds: (i64, i64),
         before: &Before,
+        outages: &[&Outage],
     ) -> Result<Item, Fault> {
         let mut item = self.causes.latest;
         item.lineage.context_mut().window = Some((bounds.0, bounds.1.saturating_add(1)));
-        Ok(item.with(content.result(self.partials, bounds, before)?))
+        Ok(item.with(content.result(self.partials, bounds, before, outages)?))
     }
 }

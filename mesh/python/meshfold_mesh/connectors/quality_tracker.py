@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
-__all__ = ("QualityChange", "QualityTracker")
+__all__ = ("TAGS_MAX", "QualityChange", "QualityTracker")
 
 #: Maximum number of tracked tags. An untracked tag that is not good is reported on every reading.
 TAGS_MAX: Final = 65_536
@@ -43,6 +43,11 @@ class QualityTracker:
     def good(self) -> list[str | None]:
         """The tags that are known to be good."""
         return list(self._heard_s)
+
+    @property
+    def tags(self) -> list[str | None]:
+        """The tracked tags of any quality."""
+        return [*self._heard_s, *(key for key in self.not_good if key is not None)]
 
     def heard(self, key: str | None, now_s: float, time_ns: int | None) -> QualityChange | None:
         """Record a good reading."""

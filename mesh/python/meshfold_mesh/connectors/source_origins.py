@@ -58,17 +58,23 @@ class SourceOrigins:
         self._has_late_origin = False
         self._count = 0
         self._now_ns = 0
-        self._newest_ns = -1
+        #: the latest own time of a reading in the present read, and in the earlier ones
+        self._newest_ns = self._earlier_ns = -1
         #: the file or partition of the last reading with its time, and whether rejected ones have followed it
         self._last: tuple[str, int] | None = None
         self._has_rejected = False
         self._replayed_ns: int | None = None
 
+    @property
+    def latest_ns(self) -> int:
+        """The latest time that a device has given a reading in this run, or -1."""
+        return max(self._earlier_ns, self._newest_ns)
+
     def begin(self, readings: Readings, now_ns: int) -> None:
         """Begin with the readings of one read."""
         self._count = len(readings.items)
         self._now_ns = now_ns
-        self._newest_ns = -1
+        self._earlier_ns, self._newest_ns = self.latest_ns, -1
         if self.writer.is_stamped and not self.is_stamping:
             self.writer.is_stamped = all(reading.time is None for reading in readings.items)
         self.writer.has_positions |= any(reading.position for reading in readings.items[:1])
@@ -152,7 +158,7 @@ class SourceOrigins:
                 report.replayed(self._replayed_ns)
                 self._replayed_ns = None
             self.gaps.move_to(report, writer.source)
-            self._share.add_held_report(writer, report)
+            self._share.add_held_report(writer, report.encode())
 
     @property
     def has_caught_up(self) -> bool:
@@ -167,4 +173,4 @@ class SourceOrigins:
         writer.offsets.clear()
         if self.has_caught_up:
             self._catching_up.discard(writer.source)
-            self._share.add_held_report(writer, Report().caught_up(2**63 - 1, writer.source))
+            self._share.add_held_report(writer, Report().caught_up(2**63 - 1, writer.source).encode())

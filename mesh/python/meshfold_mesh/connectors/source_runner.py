@@ -9,7 +9,6 @@ from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_core.model.clocks import SystemClock
 from meshfold_core.ports.connectors import Setup, Source, TakesSetpoints
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.read_progress import BACKLOG_READINGS, ReadProgress
@@ -85,8 +84,7 @@ class SourceRunner(ConnectorRunner):
         async with self._scope.child("reading") as scope:
             store.share.reporter.add_source(store.number, self._progress.lag_s)
             scope.defer(partial(store.share.reporter.remove_source, store.number))
-            follows_good = not source.replays or options.silent_s is not None
-            begin = partial(store.open, follows_good=follows_good)
+            begin = partial(store.open, replays=source.replays)
             while error := await scope.attempt("state", begin, problem=f"{self._what} cannot start"):
                 self._fail(error)
                 await self._back_off()
@@ -119,8 +117,7 @@ class SourceRunner(ConnectorRunner):
 
     async def _mark_gap(self, reason: str) -> None:
         if not self._source.replays:
-            since_ns = self._store.read_ns + 1 if self._store.read_ns else SystemClock.wall_ns()
-            await self._store.save_changes(self._store.qualities.lose_all(reason, since_ns))
+            await self._store.lose_all(reason)
             self._problems.clear("tags")
 
     async def _use(self, setup: Setup, setpoints: SetpointWriter | None) -> None:
@@ -169,10 +166,7 @@ class SourceRunner(ConnectorRunner):
                 self._scope.clear("connection")
             if silent_s is not None and self._listens:
                 reason = f"it has been silent for {silent_s:g} s"
-                silent = self._store.qualities.lose_silent(
-                    self._loop.time() - silent_s, reason, SystemClock.wall_ns()
-                )
-                await self._store.save_changes(silent)
+                await self._store.lose_silent(self._loop.time() - silent_s, reason)
             await self._store.end_backlog()
             self._report()
 

@@ -19,6 +19,7 @@ from meshfold_core.errors import MeshfoldError, QueueFull, WiringError, WouldBlo
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.envelope import Envelope
+from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
 from meshfold_core.record_codec import Codec
@@ -29,9 +30,11 @@ from meshfold_mesh.connectors.read_progress import ReadProgress
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
 from meshfold_mesh.connectors.source_origins import KEY_BYTES_MAX, SourceOrigins, is_valid_key
+from meshfold_mesh.connectors.source_outages import SourceOutages
 from meshfold_mesh.connectors.source_repeats import SourceRepeats
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.earlier_runs import EarlierRuns
+from meshfold_mesh.log.writing.outage import outage_reports
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
 
 __all__ = ("SourceStore",)
@@ -97,6 +100,7 @@ class SourceStore:
         # After a crash, a row that was sent and not written would look like one that a restore has lost.
         self.share.outbox.send_early = False
         self.number = self._origins.writer.source
+        self._outages = SourceOutages(self.share.reporter, self.number, replays=True)
 
     @property
     def offset(self) -> bytes | None:
@@ -108,7 +112,7 @@ class SourceStore:
         """When readings were last saved in any run, or 0 if never."""
         return self._saved.read_ns
 
-    async def open(self, *, follows_good: bool) -> None:
+    async def open(self, *, replays: bool) -> None:
         """Load the saved state, including writes by a run in this process that has just ended.
 
         It raises the errors of `LocalStore`.
@@ -122,6 +126,9 @@ class SourceStore:
             self._saved = _SOURCE.decode(value)
         prefix = f"{self._key}/ids/"
         self._ids = RecentIds(prefix, self._options.ids_max, await store.scan(prefix))
+        outages = await store.get(f"{self._key}/outages")
+        self._outages = SourceOutages(self.share.reporter, self.number, replays=replays, saved=outages)
+        follows_good = not replays or self._options.silent_s is not None
         good = await store.get(f"{self._key}/good") if follows_good else None
         tags = _GOOD_TAGS.decode(good) if good else []
         self.qualities = QualityTracker(follows_good=follows_good, good=tags)
@@ -157,8 +164,22 @@ class SourceStore:
             written = self._committer.write((), {self._key: _SOURCE.encode(self._saved)})
         await written.wait()
 
-    async def save_changes(self, changes: Sequence[QualityChange]) -> None:
-        """Publish quality changes. They are saved with the next transaction."""
+    async def lose_all(self, reason: str) -> None:
+        """Record that the source measures nothing. That is saved with the next transaction."""
+        if self.read_ns:
+            await poll_until(lambda: self.share.state == "closed" or self.share.outbox.is_open)
+            self._outages.begin_all(self.qualities.tags, None)
+        since_ns = self.read_ns + 1 if self.read_ns else SystemClock.wall_ns()
+        await self._save_changes(self.qualities.lose_all(reason, since_ns))
+
+    async def lose_silent(self, before_s: float, reason: str) -> None:
+        """Like `lose_all`, for the tags whose last reading was before a time of the event loop."""
+        changes = self.qualities.lose_silent(before_s, reason, SystemClock.wall_ns())
+        for change in changes if self.share.outbox.is_open else ():
+            self._outages.begin(change.key, None, self._origins.latest_ns)
+        await self._save_changes(changes)
+
+    async def _save_changes(self, changes: Sequence[QualityChange]) -> None:
         if changes and self._closed_share() is None:
             await self._submit(None, changes)
 
@@ -195,6 +216,8 @@ class SourceStore:
             values = self._ids.take_values() | {self._key: _SOURCE.encode(self._saved)}
             if changes:
                 values[f"{self._key}/good"] = _GOOD_TAGS.encode(self.qualities.good)
+            if (outages := self._outages.take_state()) is not None:
+                values[f"{self._key}/outages"] = outages
             return self._committer.write((), values)
 
     @contextlib.asynccontextmanager
@@ -206,6 +229,8 @@ class SourceStore:
 
     async def _seal(self) -> None:
         self._origins.report_before()
+        for content in outage_reports(self._outages.take()):
+            self.share.add_held_report(self._origins.writer, content)
         await poll_until(
             lambda: all(
                 share.state == "closed"
@@ -265,6 +290,7 @@ class SourceStore:
         published = 0
         record = self._origins.record
         repeats = self._repeats
+        has_outages = bool(self._outages)
         # The readings of one response share their time.
         time = time_ns = None
         good_ns = now_ns
@@ -297,10 +323,12 @@ class SourceStore:
                         )
                         published += 1
                         record(reading, event.seq, time_ns, repeats.digest if repeats else b"")
+                        if has_outages:
+                            self._outages.record_value(key, event.time)
                         change = self.qualities.heard(key, now_s, good_ns)
                     else:
-                        self._tally["not_good"] += 1
-                        self._origins.record_not_good(reading)
+                        self._record_not_good(reading, time_ns)
+                        has_outages = True
                         change = self.qualities.failed(
                             QualityChange(key, reading.quality, reading.reason, time_ns)
                         )
@@ -313,6 +341,14 @@ class SourceStore:
             self._tally.update(+Counter(published=published))
             self._attributions[route.address].count(published)
 
+    def _record_not_good(self, reading: Reading, time_ns: int | None) -> None:
+        self._tally["not_good"] += 1
+        self._origins.record_not_good(reading)
+        if reading.key is None:
+            self._outages.begin_all(self.qualities.tags, time_ns)
+        else:
+            self._outages.begin(reading.key, time_ns, self._origins.latest_ns)
+
     async def _resolve(
         self, reading: Reading, reason: str | None, now_ns: int, now_s: float
     ) -> QualityChange | None:
@@ -320,7 +356,7 @@ class SourceStore:
         if reason is None:
             time_ns = self._options.checked_time(reading.time, now_ns)
             try:
-                seq = await self._publish(
+                event = await self._publish(
                     self._options.route,
                     reading.value,
                     key=reading.key,
@@ -332,7 +368,10 @@ class SourceStore:
                 reason = str(error)
             else:
                 self._tally["published"] += 1
-                self._origins.record(reading, seq, time_ns, self._repeats.digest if self._repeats else b"")
+                self._outages.record_value(reading.key, event.time)
+                self._origins.record(
+                    reading, event.seq, time_ns, self._repeats.digest if self._repeats else b""
+                )
                 return self.qualities.heard(reading.key, now_s, self._good_since(time_ns, now_ns))
         await self._reject(reading, reason)
         return None
@@ -352,14 +391,14 @@ class SourceStore:
         self._tally["refused"] += 1
         self.last_rejection = record.reason
 
-    async def _publish(self, route: Route[Any], value: object, **envelope: Unpack[Envelope]) -> int:
+    async def _publish(self, route: Route[Any], value: object, **envelope: Unpack[Envelope]) -> Event[Any]:
         try:
             event = self._graph.try_publish(route, value, **envelope)
         except (WouldBlock, QueueFull):
             await self._seal()
             event = await self._graph.apublish(route, value, **envelope)
         self._attributions[route.address].count()
-        return event.seq
+        return event
 
 
 def _check_size(route: Route[Any], value: object) -> None:

@@ -12,7 +12,7 @@ import zlib
 from typing import Final, TypeVar
 
 from meshfold_core.errors import FrameRejected, WiringError
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import VersionedCodec
 
 __all__ = ("CURSOR_BYTES_MAX", "cursor_record", "cursor_text", "invalid_cursor")
 
@@ -31,7 +31,7 @@ def cursor_text(record: bytes, query: tuple[object, ...]) -> str:
     return base64.urlsafe_b64encode(_fingerprint(query) + compressed).decode().rstrip("=")
 
 
-def cursor_record(text: str, codec: Codec[T], query: tuple[object, ...]) -> T:
+def cursor_record(text: str, codec: VersionedCodec[T], query: tuple[object, ...]) -> T:
     """Return the record of a cursor.
 
     :raises WiringError: if it is malformed, or belongs to another query

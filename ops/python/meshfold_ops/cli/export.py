@@ -97,4 +97,4 @@ def export(
         lines.append(f"and {len(gaps) - GAPS_MAX} more gaps; --json lists them")
     document = {"path": str(path), "events": exported.events, "gaps": list(map(asdict, gaps))}
     call.emit(document, lambda _: lines)
-    raise typer.Exit(exit_code((), holds=not gaps))
+    raise typer.Exit(exit_code((), holds=all(gap.reason == "not_measured" for gap in gaps)))

@@ -6,13 +6,14 @@ import json
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import msgspec
 import typer
 
-from meshfold_core.errors import ConfigError, MeshfoldError
+from meshfold_core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold_core.history.gap import time_text
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Taint
@@ -89,6 +90,7 @@ def why(
     in the memory of running nodes.
 
     For a result that is tainted STATE_PARTIAL, it also names the gaps in its input.
+    For the result of a window, it names the periods that were not measured.
 
     --export works whether or not the event was sampled, and uses the variables `OTEL_EXPORTER_OTLP_*`.
 
@@ -119,7 +121,7 @@ def why(
             ),
             expand=expand,
         )
-    tree, gaps = call.run(lambda node: _explain(node, event, offset))
+    tree, gaps, outages = call.run(lambda node: _explain(node, event, offset))
     silent = sorted(silent_in(tree))
     exported = None
     if settings is not None and tree.known:
@@ -133,10 +135,11 @@ def why(
     else:
         link = [f"trace, if it was sampled (otherwise, use --export): {url}"] if url else []
     call.emit(
-        msgspec.to_builtins(tree) | {"trace_url": url, "exported_trace": exported, "gaps": gaps},
+        msgspec.to_builtins(tree) | {"trace_url": url, "exported_trace": exported, "gaps": gaps + outages},
         lambda _: [
             *cause_lines(tree, expand=expand),
             *(f"it is tainted STATE_PARTIAL: {gap}" for gap in gaps),
+            *(f"in its window, {outage}" for outage in outages),
             *_next_page(tree, offset),
             *_retention_hint(tree),
             *no_response_lines(silent),
@@ -146,11 +149,34 @@ def why(
     raise typer.Exit(exit_code(silent, holds=tree.known))
 
 
-async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, list[str]]:
-    """Return the causes of an event, and a description of each gap that may have tainted it."""
+async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, list[str], list[str]]:
     tree = await node.diagnostics.why(event, offset=offset)
+    return tree, await _gaps(node, tree), await _outages(node, tree)
+
+
+async def _outages(node: Node, tree: Cause) -> list[str]:
+    """Describe each period in the window of a stored result that was not measured."""
+    if not tree.causes or tree.route is None or tree.time is None:
+        return []
+    try:
+        r = await stored_route(node, Address.parse(tree.route))
+    except MeshfoldError:
+        return []
+    read = partial(node.history, r, until=tree.time + 1, device=tree.device, key=tree.key)
+    try:
+        starts = [own.window_start for own in await read(since=tree.time) if own.window_start is not None]
+        gaps = (await read(since=min(starts))).gaps if starts else ()
+    except GrantDenied:
+        return []
+    except MeshfoldError as error:
+        return [f"the periods that were not measured cannot be read: {error.what}"]
+    return [str(gap) for gap in gaps if gap.reason == "not_measured"]
+
+
+async def _gaps(node: Node, tree: Cause) -> list[str]:
+    """Describe each gap that may have tainted an event."""
     if Taint.STATE_PARTIAL not in tree.taints or tree.route is None or tree.time is None:
-        return tree, []
+        return []
     try:
         r = await stored_route(node, Address.parse(tree.route))
         # A running total or a session also depends on earlier gaps.
@@ -159,12 +185,12 @@ async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, list[str
             past = await node.history(
                 r, since=at - lookback, until=at + timedelta(seconds=1), device=tree.device, key=tree.key
             )
-            gaps = [gap for gap in past.gaps if gap.producer is not None]
+            gaps = [gap for gap in past.gaps if gap.producer is not None and gap.reason != "not_measured"]
             if gaps := [gap for gap in gaps if gap.reason != "tainted"] or gaps:
-                return tree, list(map(str, gaps))
+                return list(map(str, gaps))
     except MeshfoldError as error:
-        return tree, [f"its gaps cannot be read: {error.what}"]
-    return tree, [
+        return [f"its gaps cannot be read: {error.what}"]
+    return [
         f"its route has no gap in the {GAP_LOOKBACK.days} days before it, so see the taints of its causes"
     ]
 

@@ -8,7 +8,7 @@ import msgspec
 
 from meshfold_core.errors import TooLarge
 from meshfold_core.model.route import Route
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
 from meshfold_mesh.log.cursor_text import CURSOR_BYTES_MAX, cursor_record, cursor_text
 from meshfold_mesh.log.history.gaps import HistoryGaps
 from meshfold_mesh.log.history.index import RANGES_MAX
@@ -54,7 +54,7 @@ class Cursor(msgspec.Struct, array_like=True):
 
         :raises TooLarge: if the query has read too many producer runs
         """
-        if len(encoded := _CURSOR.encode(self)) > CURSOR_BYTES_MAX:
+        if len(encoded := _CURSOR.encode(self, NEWEST_LEVEL)) > CURSOR_BYTES_MAX:
             raise TooLarge(
                 f"the query covers too many producer runs of {route.text} to be read in pages",
                 fix="select a key or a shorter time range, or use `export`",
@@ -73,4 +73,4 @@ class Cursor(msgspec.Struct, array_like=True):
         return cursor
 
 
-_CURSOR: Final = Codec("log.history_cursor", Cursor)
+_CURSOR: Final = VersionedCodec("log.history_cursor", Cursor, since=4)

@@ -19,6 +19,8 @@ __all__ = ("ReportedGaps",)
 
 #: A cursor contains the gaps. Beyond so many, further ones are merged by reason.
 GAPS_MAX: Final = 64
+#: The same for outages, which are merged by route.
+OUTAGES_MAX: Final = 256
 #: The reasons that differ from the names of their causes, because they are about the input of a pipeline.
 _REASONS: Final = {"lost": "input_lost", "late_version": "late"}
 
@@ -46,6 +48,10 @@ class ReportedGaps(msgspec.Struct, array_like=True):
 
     #: by producer and id
     known: dict[bytes, _Reported] = {}
+    #: those with the reason `not_measured`. They are many, and must not displace the others
+    outages: dict[bytes, _Reported] = {}
+    #: by route: how many of its merged outages have not ended, and what they cover
+    open_outages: dict[str, tuple[int, _Reported]] = {}
 
     def record(self, report: Batch, selection: Selection, device: str | None, superseded_ns: int) -> None:
         """Apply a progress report.
@@ -64,17 +70,31 @@ class ReportedGaps(msgspec.Struct, array_like=True):
             own = own or device
             has_device = None in (own, selection.device) or f"{selection.device}/".startswith(f"{own}/")
             has_key = gap.scope != "key" or selection.key in (None, key)
-            if (
-                has_device
-                and has_key
-                and not gap.is_filled
-                and selection.overlaps(gap.since_ns, gap.until_ns)
-            ):
-                reason: GapReason = msgspec.convert(_REASONS.get(gap.cause, gap.cause), GapReason)
-                new = _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, own, key, gap.root)
+            if not (has_device and has_key and selection.overlaps(gap.since_ns, None)):
+                continue
+            is_selected = not gap.is_filled and selection.overlaps(gap.since_ns, gap.until_ns)
+            reason: GapReason = msgspec.convert(_REASONS.get(gap.cause, gap.cause), GapReason)
+            new = _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, own, key, gap.root)
+            if reason == "not_measured":
+                self._record_outage(name + report.route.tag, new, is_selected=is_selected)
+            elif is_selected:
                 self._add(
                     name, msgspec.structs.replace(new, reason="lost", root=b"") if is_of_mirror else new
                 )
+
+    def _record_outage(self, name: bytes, new: _Reported, *, is_selected: bool) -> None:
+        count, merged = self.open_outages.pop(new.route, (0, new))
+        if self.outages.pop(name, None) is None and new.until is not None:
+            count -= 1
+        if is_selected and len(self.outages) < OUTAGES_MAX:
+            self.outages[name] = new
+        elif is_selected and new.until is None:
+            count += 1
+            merged.include(new)
+        elif is_selected:
+            self.outages.setdefault(new.route.encode(), new).include(new)
+        if count > 0:
+            self.open_outages[new.route] = count, merged
 
     def record_rejection(self, route: str, device: str | None) -> None:
         """Record that a route lacks events of any time, because a frame was rejected."""
@@ -90,6 +110,7 @@ class ReportedGaps(msgspec.Struct, array_like=True):
 
     def gaps(self, name_of: Callable[[bytes], str]) -> Iterator[Gap]:
         """Yield each gap once, although several stages or partitions may have reported it."""
+        merged = (outage for _, outage in self.open_outages.values())
         yield from dict.fromkeys(
             Gap(
                 own.route,
@@ -101,5 +122,5 @@ class ReportedGaps(msgspec.Struct, array_like=True):
                 own.key,
                 name_of(own.root) if own.root else None,
             )
-            for own in self.known.values()
+            for own in (*self.known.values(), *self.outages.values(), *merged)
         )

@@ -26,6 +26,9 @@ class BlockBuilder:
         self.keys: set[str | None] = set()
         #: the newest event range of each producer id and incarnation
         self._newest: dict[tuple[bytes | None, bytes, bytes], BlockEvents] = {}
+        #: the ids of the outages that have begun in the block and not ended, and the end of all other gaps
+        self._open_outages: set[int] = set()
+        self._gaps_until_ns = -(2**63)
 
     def add(self, header: Header, section: bytes) -> None:
         """Add a batch with its metadata section. Raises `DecodeError` if that is malformed."""
@@ -58,9 +61,17 @@ class BlockBuilder:
             since_ns = -(2**63) if gap.since_ns is None else gap.since_ns
             # These may end or shorten an earlier gap, which affects all later times.
             is_final = not gap.is_filled and gap.cause not in ("offline", "behind", "retired")
-            until_ns = gap.until_ns if is_final and gap.until_ns is not None else 2**63 - 1
-            known = self.summary.gaps_ns or (since_ns, until_ns)
-            self.summary.gaps_ns = min(known[0], since_ns), max(known[1], until_ns)
+            until_ns = gap.until_ns
+            if gap.cause == "not_measured" and until_ns is None:
+                self._open_outages.add(gap.id)
+                until_ns = since_ns
+            elif gap.cause == "not_measured":
+                is_final = gap.id in self._open_outages
+                self._open_outages.discard(gap.id)
+            until_ns = until_ns if is_final and until_ns is not None else 2**63 - 1
+            self._gaps_until_ns = max(self._gaps_until_ns, until_ns)
+            first_ns = min((self.summary.gaps_ns or (since_ns,))[0], since_ns)
+            self.summary.gaps_ns = first_ns, 2**63 - 1 if self._open_outages else self._gaps_until_ns
 
     def with_keys(self) -> BlockSummary:
         """Return the summary with the hashes of its keys, unless there are too many."""

@@ -39,7 +39,7 @@ from meshfold_mesh.log.writing.writer_clock import BatchWriter, is_bounded
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
-from meshfold_native import Batch, Report, running_turn, set_batch_origins, take_given_times
+from meshfold_native import Batch, running_turn, set_batch_origins, take_given_times
 from meshfold_security import Keyring
 
 __all__ = ("DurablePublisher",)
@@ -347,10 +347,10 @@ class DurablePublisher(Publisher):
             left -= taken
         return True
 
-    def add_held_report(self, writer: BatchWriter, report: Report) -> None:
+    def add_held_report(self, writer: BatchWriter, report: bytes) -> None:
         """Add a report of a source. Only within `holding`, and while the outbox is open."""
         self.reporter.add_writer(writer)
-        self.writer.add_report(report.encode(), rows=self._held)
+        self.writer.add_report(report, rows=self._held)
 
     def expedite(self) -> int:
         """Let `stage` take the events that linger. Return the number of the last one that was published."""

@@ -4,6 +4,7 @@ With them, windows close and timers fire while the route is quiet.
 
 Invariants:
 - A report follows every event that was published before its time, and the gap of each earlier clock step.
+- A report of a source's clock follows the start of its downtime, also after a crash.
 - While the broker is unreachable, a report becomes a row only after events with their own times. Otherwise
   only the newest is kept, in memory, for the readers of this node.
 - The writers are saved together with their events, so that the next run continues their reports.
@@ -20,10 +21,13 @@ from typing import Final
 
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.route import UNBOUNDED_NS
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.writing.clock_steps import SMALL_STEP_NS, ClockSteps
+from meshfold_mesh.log.writing.downtimes import Downtimes
+from meshfold_mesh.log.writing.outage import outage_reports
 from meshfold_mesh.log.writing.report_schedule import INTERVAL_S_MAX, QUIET_S, ReportSchedule
 from meshfold_mesh.log.writing.writer import RouteWriter
 from meshfold_mesh.log.writing.writer_clock import (
@@ -85,6 +89,7 @@ class ProgressReporter:
         self._linger_s = to_seconds(writer.route.linger or 0, "linger")
         self._now = committer.scope.loop.time
         self._saved = SavedWriters()
+        self.downtimes = Downtimes(committer, self._outbox.rows.name)
         #: by source
         self._clocks: dict[int, WriterClock] = {}
         self._running: dict[int, Lag] = {}
@@ -111,6 +116,7 @@ class ProgressReporter:
         """Load the writers of the last run. It raises the errors of `LocalStore`."""
         self._steps = ClockSteps(self._me.clock)
         self._saved = await load_writers(self._committer.store, self._outbox.rows.name)
+        await self.downtimes.load()
         self._clocks = {
             saved.source: WriterClock(ReportSchedule(self._now(), self._linger_s), saved)
             for saved in self._saved.writers
@@ -118,7 +124,10 @@ class ProgressReporter:
 
     def resume(self) -> None:
         """Continue after the last row. Call it as soon as the outbox is open."""
-        self._steps.resume(((self._outbox.stamp >> 16) + 1) * 10**6, self._saved.behind_ns)
+        last_ns = ((self._outbox.stamp >> 16) + 1) * 10**6
+        self._steps.resume(last_ns, self._saved.behind_ns)
+        for source in self.downtimes.measuring:
+            self.downtimes.begin(source, last_ns, is_exact=self.is_stamping(source))
         for clock in self._clocks.values():
             clock.last_ns = self._steps.unordered_until_ns
         self._record_correction(self._outbox.last)
@@ -139,6 +148,8 @@ class ProgressReporter:
     def remove_source(self, source: int) -> None:
         """Record that a source has stopped."""
         self._running.pop(source, None)
+        if source in self.downtimes.measuring:
+            self.downtimes.begin(source, SystemClock.wall_ns(), is_exact=self.is_stamping(source))
         self._stopped_at = self._now()
 
     def is_only_writer(self, source: int) -> bool:
@@ -291,6 +302,8 @@ class ProgressReporter:
 
     def _report(self, lags: dict[int, float]) -> Report:
         self._check_clock(self._writer.staged)
+        for content in outage_reports(self.downtimes.take()):
+            self._writer.add_report(content)
         report = Report()
         if offline_max_ms := self._me.reporting.offline_max_ms:
             report.waits(offline_max_ms * 10**6)
