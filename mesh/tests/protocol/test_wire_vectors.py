@@ -180,7 +180,13 @@ def test_both_decoders_accept_the_same_reports_also_with_any_bit_changed() -> No
 
     def theirs(case: Case) -> Case:
         items = DECODERS["progress-reports"](case)["items"]
-        return {"gaps": [(item[4], item[8]) for item in items if item[2] == "gap"]}
+        return {
+            "gaps": [
+                ("not_measured" if item[2] == "outage" else item[4], item[8])
+                for item in items
+                if item[2] in {"gap", "outage"}
+            ]
+        }
 
     for case in VECTORS["progress-reports"]:
         digits = len(case["input"])

@@ -74,7 +74,8 @@ class SourceOrigins:
         """Begin with the readings of one read."""
         self._count = len(readings.items)
         self._now_ns = now_ns
-        self._earlier_ns, self._newest_ns = self.latest_ns, -1
+        self._earlier_ns = self.latest_ns
+        self._newest_ns = -1
         if self.writer.is_stamped and not self.is_stamping:
             self.writer.is_stamped = all(reading.time is None for reading in readings.items)
         self.writer.has_positions |= any(reading.position for reading in readings.items[:1])

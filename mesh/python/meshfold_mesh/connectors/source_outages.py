@@ -89,7 +89,8 @@ class SourceOutages:
     def _end_downtime(self) -> None:
         if not self._returned:
             return
-        first_ns, last_ns = min(self._returned.values()), max(self._returned.values())
+        first_ns = min(self._returned.values())
+        last_ns = max(self._returned.values())
         self._returned = None
         self._downtimes.end(self._source, first_ns, last_ns, replays=self._replays)
         for key in [key for key, outage in self._tags.items() if outage is None]:
