@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 S = 10**9
 WIDTH, DELAY, SECONDS = 10, 6, 150
-TAGS = ("polled", "quiet", "healthy")
+TAGS: tuple[str, ...] = ("polled", "quiet", "healthy")
 FILE = """format = "meshfold-network/1"
 name = "line"
 connections = [

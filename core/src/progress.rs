@@ -373,7 +373,7 @@ impl Report {
             match &mut news {
                 News::Reached { root, .. } if *root == MERGED_ROOT => *root = producer,
                 News::Outage(outage) if outage.gap.root == Tag::default() => {
-                    outage.gap.root = producer
+                    outage.gap.root = producer;
                 }
                 News::Gap(gap) => {
                     if gap.root == Tag::default() {

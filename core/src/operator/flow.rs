@@ -130,7 +130,7 @@ impl Flow {
                 gap.scope = Scope::All;
             }
             News::Outage(outage) if matches!(self, Self::Merge | Self::Combine) => {
-                outage.leave_writer()
+                outage.leave_writer();
             }
             // The stored times say nothing about those that the stage will assign.
             News::Unread { since, .. } if self == Self::Retime => {
