@@ -365,6 +365,7 @@ impl Node {
         // Behind a tracker and a stage with watermarks, the progress travels besides the items already.
         let mut is_tracked = false;
         for stage in &mut self.stages {
+            is_tracked &= stage.kind != "union";
             let passes = matches!(stage.flow, Flow::Pass | Flow::Fork);
             let is_needed = passes && stage.may_drop && !is_tracked;
             let beat = stage.later.filter(|beat| is_needed && *beat != Beat::NEVER);

@@ -135,7 +135,7 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "with_time": lambda g: g.pipe(A).scan(lambda total, item: total + item, 0, expire="3s"),
 }
 #: The tests of the mesh cover the announcer, which only a consumer has.
-STATELESS = {"announcer", "filter", "final_result", "key", "map", "mark", "repair", "with_key"}
+STATELESS = {"announcer", "filter", "final_result", "key", "map", "mark", "repair", "union", "with_key"}
 
 
 def publish_step(graph: Graph, step: int, requests: list[str]) -> None:

@@ -26,6 +26,7 @@ const PROMPT: &[&str] = &[
     "rolling",
     "start_with",
     "take",
+    "union",
     "with_key",
 ];
 
@@ -260,6 +261,7 @@ pub(crate) fn may_drop(kind: &str, with: &Config) -> bool {
             "map",
             "mark",
             "rolling",
+            "union",
             "with_key",
         ]
         .contains(&kind),
@@ -300,7 +302,7 @@ impl Updates {
     pub(crate) fn of(kind: &str, with: &Config) -> Self {
         match kind {
             "foreign" if !functions(with).any(drops) => Self::Pass,
-            "key" | "map" | "mark" | "partition" | "repair" => Self::Pass,
+            "key" | "map" | "mark" | "partition" | "repair" | "union" => Self::Pass,
             "window_time" => Self::Replace,
             "first_result" | "announcer" => Self::Choose,
             _ => Self::Never,

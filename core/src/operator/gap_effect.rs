@@ -43,7 +43,7 @@ impl GapEffect {
             "await_ack" | "capacitor" | "connection" | "dedupe" | "fan_in" | "filter"
             | "final_result" | "foreign" | "key" | "map" | "mark" | "next_epoch" | "partition"
             | "quorum" | "repair" | "resequence" | "resistor" | "scatter" | "silent_for"
-            | "start_with" | "switch" | "watchdog" | "with_key" => Self::Nothing,
+            | "start_with" | "switch" | "union" | "watchdog" | "with_key" => Self::Nothing,
             _ => return None,
         })
     }

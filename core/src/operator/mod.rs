@@ -68,6 +68,7 @@ mod switch;
 mod take;
 pub mod tick;
 mod trail;
+mod union;
 mod user_state;
 mod versions;
 mod wall_clock_monitor;
@@ -647,6 +648,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "window_count" => window::count(with),
         "window_session" => window::session(with),
         "window_time" => window::time(with),
+        "union" => Ok(Box::new(union::Union)),
         "with_key" if with["filters"] == true => Ok(filter_input::build()),
         "with_key" => Ok(user_state::with_key()),
         "with_time" => user_state::with_time(with),

@@ -40,10 +40,8 @@ async def app(node: mf.Node, stop: asyncio.Event, inputs: Sequence[mf.Route[Roll
 
     @node.pipeline("totals", failover=True, lease="10s")
     def add_up(graph: mf.Graph) -> None:
-        litres = mf.route("fleet/flow/litres", float, layer="internal")
-        for route in inputs:
-            graph.pipe(route).map(mf.field("litres")).into(litres)
-        fleet = graph.pipe(litres).key_by(lambda _: "fleet")
+        litres = graph.pipe(inputs[0]).union(*inputs[1:]).map(mf.field("litres"))
+        fleet = litres.key_by(lambda _: "fleet")
         fleet.window(width="10s", idle="5s", aggregate=mf.sum_()).into(totals)
 
     @node.pipeline("alarms", failover=True, lease="10s")

@@ -64,25 +64,32 @@ def follow_types(
             is_computed |= stage["kind"] not in PASSING
     if is_computed and spec.get("sink") is not None:
         sink = routes[spec["sink"]]
-        if sink.schema.kind == "json":
-            value.use_null()
-        elif sink.schema.kind == "float":
-            value.use_nan()
+        _choose_missing(value, sink)
         name = "its output" if spec.get("label") == "actor" else sink.text
         _check_result(value, declared_by(sink.schema), name, "")
 
 
+def _choose_missing(value: Declared, route: Route[Any]) -> None:
+    """Let a missing result be what the values of a route have for it."""
+    if route.schema.kind == "json":
+        value.use_null()
+    elif route.schema.kind == "float":
+        value.use_nan()
+
+
 class _DeclaredFlow:
     def __init__(self, spec: dict[str, Any], routes: Sequence[Route[Any]]) -> None:
-        self._inputs = {
-            (given.get("stage", 0), given.get("port", 0)): routes[given["route"]] for given in spec["inputs"]
-        }
+        self._inputs: dict[tuple[int, int], list[Route[Any]]] = {}
+        for given in spec["inputs"]:
+            place = given.get("stage", 0), given.get("port", 0)
+            self._inputs.setdefault(place, []).append(routes[given["route"]])
         #: `expression_check` knows the fields of other operators better, from their Python types
         self._is_actor = spec.get("label") == "actor"
 
     def input(self, stage: int, port: int) -> Declared:
-        route = self._inputs.get((stage, port))
-        return ANYTHING if route is None else declared_by(route.schema)
+        """Return the type of a port. That of several routes is known only if they agree."""
+        first, *others = [declared_by(r.schema) for r in self._inputs.get((stage, port), ())] or [ANYTHING]
+        return first if all(other == first for other in others) else ANYTHING
 
     def after(self, number: int, kind: str, settings: dict[str, Any], value: Declared) -> Declared:
         """Check a stage, and return the type of its results."""
@@ -95,6 +102,9 @@ class _DeclaredFlow:
                 value = value.filtered(path)
         if kind in PASSING:
             return value
+        if kind == "union" and (number, 0) in self._inputs:
+            _choose_missing(value, self._inputs[number, 0][-1])
+            return value if value == self.input(number, 0) else ANYTHING
         if kind == "map" and "expr" in settings:
             return self._mapped(settings, value)
         if kind in JOINS:

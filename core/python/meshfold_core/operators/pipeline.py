@@ -57,7 +57,7 @@ from meshfold_core.operators.windows import (
     result_stages,
     split_aggregate,
 )
-from meshfold_native import refuse_coroutine
+from meshfold_native import RouteBase, refuse_coroutine
 
 if TYPE_CHECKING:
     from meshfold_core.concurrency.closing import Closing
@@ -401,6 +401,30 @@ class Pipeline(Generic[T, End]):
         :param expire: the state TTL in event time; see `scan`
         """
         return self.stage(expiring(Stage("take", ports=(Port(1, end),)), expire))
+
+    def union(self, *others: Route[T]) -> Pipeline[T, End]:
+        """Add the events of further routes, as `UNION ALL` does in SQL.
+
+        Each event keeps its device, its key and its time, and the events of each route keep their order.
+        The later stages on event time wait for the writers of all routes, as for those of one route.
+
+        >>> with graph.pipe(celsius).union(offset).stream() as both:
+        ...     events = graph.publish(celsius, 21.5), graph.publish(offset, 0.5)
+        ...     list(both.blocking(timeout=0))
+        [21.5, 0.5]
+
+        :param others: routes whose values have the type of this pipeline's. They skip the earlier stages
+        :raises WiringError: if an argument is not a route
+        """
+        given: tuple[object, ...] = others
+        if not all(isinstance(other, RouteBase) for other in given):
+            raise WiringError(
+                "union() takes routes",
+                fix="to add the results of another pipeline, end that with .into(route)",
+                item="union",
+            )
+        ports = tuple(Port(0, r, replay=self._replay) for r in others)
+        return self.stage(Stage("union", ports=ports)) if ports else self
 
     def switch(
         self,

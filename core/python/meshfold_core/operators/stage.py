@@ -66,7 +66,7 @@ PASSING: Final = frozenset(
 JOINS: Final = ("join_latest", "lookup_join", "interval_join", "left_join")
 #: Stages without a state. A function with a state always follows a stage that is not listed here.
 STATELESS: Final = frozenset(
-    ["connection", "filter", "final_result", "foreign", "key", "map", "mark", "partition", "repair"]
+    ["connection", "filter", "final_result", "foreign", "key", "map", "mark", "partition", "repair", "union"]
 )
 _ABSENT: Final = object()
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))

@@ -124,6 +124,11 @@ class _Flow:
                 return self._mapped(number, known)
             case "with_key":
                 return Several((UNKNOWN, known))
+            case "union":
+                own = known if isinstance(known, Single) else UNKNOWN
+                inputs = (given for given in self._spec["inputs"] if given.get("stage") == number)
+                others = (_of_route(self._routes[given["route"]]) for given in inputs)
+                return Single(tuple(kind for side in (own, *others) for kind in side.types), own.view)
             case "switch":
                 cases = (self.input(number, port + 1) for port in range(len(settings["cases"])))
                 return Single(tuple(kind for case in cases for kind in case.types))

@@ -17,7 +17,17 @@ __all__ = ("require_choice_of_results",)
 _Values: TypeAlias = Literal["other", "devices", "shared", "provisional"]
 _ORDER: Final[tuple[_Values, ...]] = ("other", "devices", "shared", "provisional")
 #: The stages that take provisional results; see `core/src/operator/flow.rs`.
-_TAKE_UPDATES: Final = ("connection", "foreign", "key", "map", "mark", "partition", "repair", "window_time")
+_TAKE_UPDATES: Final = (
+    "connection",
+    "foreign",
+    "key",
+    "map",
+    "mark",
+    "partition",
+    "repair",
+    "union",
+    "window_time",
+)
 _NAMES: Final = {
     "rolling": "an aggregate",
     "sort": "a stage with out_of_orderness",

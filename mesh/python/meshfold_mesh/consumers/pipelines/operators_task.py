@@ -78,7 +78,18 @@ _LATEST: Final = "latest "
 _KEPT: Final = "kept "
 _OWN_KEY: Final = {"full_key": True}
 _WITHOUT_KEYED_STATE: Final = frozenset(
-    ["announcer", "filter", "final_result", "foreign", "lookup_join", "map", "mark", "partition", "repair"]
+    [
+        "announcer",
+        "filter",
+        "final_result",
+        "foreign",
+        "lookup_join",
+        "map",
+        "mark",
+        "partition",
+        "repair",
+        "union",
+    ]
 )
 _KEY_PARTS: Final = (_OWN_KEY, {"key": True}, {"device": True})
 #: Maximum number of steps with actor results before the task returns to its inputs.
