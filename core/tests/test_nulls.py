@@ -113,6 +113,24 @@ def test_first_and_last_of_mixed_types_skip_null(kind: Any, place: int) -> None:
         assert found == expected[:count]
 
 
+@pytest.mark.parametrize("size", [None, 1, 2, 4])
+@pytest.mark.parametrize(("kind", "place"), [(first, 0), (last, -1)])
+def test_a_rolling_first_or_last_takes_any_type(kind: Any, place: int, size: int | None) -> None:
+    mixed = [None, 1, None, 2.5, "a", None, False, 3, {"b": 1}, None, None, None, None, 4, ""]
+    machines = [Machine("cutting"), Machine("jammed"), Machine()]
+    cases: list[tuple[Any, list[Any]]] = [(Any, mixed), (Any, mixed[5:]), (Machine, machines)]
+    for declared, values in cases:
+        spans = (values[: end + 1][-(size or 0) :] for end in range(len(values)))
+        expected = [([own for own in span if own is not None] or [None])[place] for span in spans]
+        assert repr(results(declared, values, lambda pipe: pipe.map(kind(size)))) == repr(expected)
+
+
+def test_a_scan_keeps_the_last_state() -> None:
+    states = [None, "cutting", None, "jammed"]
+    found = results(str | None, states, lambda pipe: pipe.scan(last()), str | None)
+    assert found == [None, "cutting", "cutting", "jammed"]
+
+
 @pytest.mark.parametrize(
     ("aggregate", "expected"),
     [
@@ -190,7 +208,6 @@ IMPOSSIBLE: dict[str, tuple[Build, Any]] = {
     "hysteresis needs a number": (lambda pipe: pipe.hysteresis(0, 1, of=STATE, high_for="1s"), None),
     "filter needs a bool": (lambda pipe: pipe.filter(LOAD), None),
     "a number and a string": (lambda pipe: pipe.filter(STATE > 3), None),
-    "outside a window, last": (lambda pipe: pipe.map(last(of=STATE)), None),
     "is a string, but a number": (lambda pipe: pipe.window(3, aggregate=last(of=STATE)), float),
     "the result can be null": (lambda pipe: pipe.map(LOAD > 3), bool),
     "mean of the result can be null": (

@@ -290,6 +290,7 @@ def aggregate_plans() -> Iterator[tuple[str, Plan]]:
         yield f"rolling {kind.__name__}", rolling(kind(4))
     yield "rolling quantile", rolling(core.quantile(0.5, 4))
     yield "rolling ema", rolling(core.ema(0.5))
+    yield "rolling first of strings", rolling(core.first(4, of=core.expression("to_text(value)")))
     every: Any = (*(kind() for kind in kinds), core.quantile(0.5), core.max_by(core.value))
     yield "aggregates", lambda graph: graph.pipe(test_checkpoints.A).window(width="7s", aggregate=every)
 

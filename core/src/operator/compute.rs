@@ -292,8 +292,8 @@ impl Operator for Rolling {
     }
 
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
-        let number = match self.aggregate.number(&item) {
-            Ok(number) => number,
+        let input = match self.aggregate.input(&item) {
+            Ok(input) => input,
             Err(fault) => return out.fail(fault),
         };
         self.gaps.check(&mut item);
@@ -301,7 +301,7 @@ impl Operator for Rolling {
         let entry = self.keys.touch(&item.key);
         let state = &mut entry.state;
         let most = self.size.unwrap_or(usize::MAX);
-        state.fold.push(&self.aggregate, number, most);
+        state.fold.push_input(&self.aggregate, input, most);
         if let Some(size) = self.size {
             state.trail.push(&item);
             if state.trail.len() > size {
@@ -330,6 +330,9 @@ impl Operator for Rolling {
             return Ran::Alone(chunk.len(), chunk);
         };
         let entry = self.keys.touch(&None);
+        if !entry.state.fold.is_numeric() {
+            return Ran::Alone(chunk.len(), chunk);
+        }
         if entry.mark != 0 {
             return Ran::Alone(1, chunk);
         }

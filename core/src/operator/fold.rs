@@ -5,6 +5,7 @@
 //! numbers in its window. Ints stay exact: their sum, minimum, maximum, first and last are ints.
 
 mod parts;
+mod positional;
 mod running;
 mod sliding;
 
@@ -19,11 +20,9 @@ use crate::expr::{Expr, Fault};
 use crate::number::Number;
 use crate::value::Value;
 use parts::{Part, Pick, Spread, Total};
+use positional::Positional;
 pub(super) use running::Running;
 use sliding::Sliding;
-
-const NEEDS_WINDOW: Fault =
-    "the value is not a number; first and last take other values only in a window";
 
 /// What an aggregate computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -117,7 +116,7 @@ impl Aggregate {
         })
     }
 
-    /// Whether it is `first` or `last`, which take any value in a window.
+    /// Whether it is `first` or `last`, which take any value.
     pub(super) fn is_positional(&self) -> bool {
         matches!(self.what, What::First | What::Last)
     }
@@ -148,12 +147,11 @@ impl Aggregate {
         }
         match self.of.number(item) {
             Some(float) => Ok(Number::Float(float)),
-            None if self.is_positional() => self.input(item)?.numeric().ok_or(NEEDS_WINDOW),
             None => self.of.quantity(item),
         }
     }
 
-    /// Like `number`, for a window, in which `first` and `last` take any value.
+    /// Like `number`, but `first` and `last` take any value.
     pub(super) fn input(&self, item: &Item) -> Result<Value, Fault> {
         if !self.is_positional() {
             return self.number(item).map(Value::from);
@@ -226,6 +224,7 @@ enum State {
     Picks(Sliding<Pick>),
     Sorted(Sorted),
     Average(f64),
+    Positional(Box<Positional>),
 }
 
 impl State {
@@ -257,6 +256,7 @@ impl Fold {
             State::Spreads(spreads) => spreads.push(what, number, most),
             State::Picks(picks) => picks.push(what, number, most),
             State::Sorted(sorted) => sorted.push(number, most),
+            State::Positional(values) => values.push(what, number.into(), most),
             _ if number.is_nan() => {}
             State::Total(total) => total.push(what, number),
             State::Spread(spread) => spread.push(what, number),
@@ -275,6 +275,25 @@ impl Fold {
             }
             State::Empty => {}
         }
+    }
+
+    /// Like `push`, for a result of `Aggregate::input`.
+    #[inline]
+    pub(super) fn push_input(&mut self, by: &Aggregate, input: Value, most: usize) {
+        match (input.numeric(), &mut self.0) {
+            (Some(number), _) => self.push(by, number, most),
+            (None, State::Positional(values)) => values.push(by.what, input, most),
+            (None, numbers) => {
+                let mut values = Positional::after(std::mem::take(numbers), by.what);
+                values.push(by.what, input, most);
+                *numbers = State::Positional(Box::new(values));
+            }
+        }
+    }
+
+    /// Whether all results are numbers, which `push_all` requires.
+    pub(super) fn is_numeric(&self) -> bool {
+        !matches!(self.0, State::Positional(_))
     }
 
     #[inline]
@@ -341,6 +360,11 @@ impl Fold {
     /// Return the current result. An int beyond 64 bits is a fault.
     #[inline]
     pub fn result(&self, by: &Aggregate) -> Result<Value, Fault> {
+        if let State::Positional(values) = &self.0
+            && let Some(value) = values.value(by.what)?
+        {
+            return Ok(value);
+        }
         Ok(by.missing.result(self.value(by)?))
     }
 
@@ -355,7 +379,7 @@ impl Fold {
             State::Picks(picks) => picks.value(by.what),
             State::Sorted(sorted) => Ok(sorted.value(by.parameter)),
             State::Average(average) => Ok(Number::Float(*average)),
-            State::Empty => Ok(Number::Float(f64::NAN)),
+            State::Empty | State::Positional(_) => Ok(Number::Float(f64::NAN)),
         }
     }
 }

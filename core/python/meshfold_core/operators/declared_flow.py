@@ -100,7 +100,7 @@ class _DeclaredFlow:
         if kind in JOINS:
             return self._joined(number, kind, settings, value)
         if kind == "rolling" or kind.startswith("window_"):
-            return self._windowed(kind, settings, value)
+            return self._windowed(settings, value)
         if kind == "template" and settings["behavior"] == "formulas" and len(settings["inputs"]) == 1:
             self._check_formulas(settings, ANYTHING if settings["joined"] else value)
         return ANYTHING
@@ -125,18 +125,10 @@ class _DeclaredFlow:
             sides[1] = replace(sides[1], null="optional")
         return Declared("list", "never", dict(enumerate(sides)))
 
-    def _windowed(self, kind: str, settings: dict[str, Any], value: Declared) -> Declared:
+    def _windowed(self, settings: dict[str, Any], value: Declared) -> Declared:
         def result_of(aggregate: dict[str, Any]) -> Declared:
             self._check_fields([aggregate.get("of")], value)
-            result = aggregated(aggregate, value, has_empty=bool(settings.get("empty")))
-            if kind == "rolling" and result.kind not in ("anything", "number"):
-                what = aggregate["what"]
-                raise WiringError(
-                    f"outside a window, {what} needs a number, but its input is declared as a {result.kind}",
-                    fix=f"use window(size, aggregate={what}(...)), which takes any value",
-                    item=what,
-                )
-            return result
+            return aggregated(aggregate, value, has_empty=bool(settings.get("empty")))
 
         forms: Any = settings.get("aggregate")
         if isinstance(forms, list):

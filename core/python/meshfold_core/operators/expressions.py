@@ -591,8 +591,8 @@ def ema(alpha: float, *, of: Expr | None = None) -> Aggregate[float]:
 def first(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
     """The oldest of the last `size` values.
 
-    In a window, it takes values of any type, and elsewhere numbers. A field of a type that JSON does not
-    have, such as `datetime`, is a string until it is published on a route with that type.
+    It takes values of any type. A field of a type that JSON does not have, such as `datetime`, is a string
+    until it is published on a route with that type.
     """
     return Aggregate("first", size, of)
 
