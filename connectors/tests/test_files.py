@@ -21,6 +21,7 @@ from meshfold.connectors import FileSource, Reading, Setup, Source
 from meshfold.connectors.conformance import SourceConformance
 from meshfold_connectors import file_rows, file_source, file_tracker
 from meshfold_connectors.file_rows import RowFormat, RowParser
+from meshfold_core.errors import ConfigError
 
 
 def append(path: Path, data: str | bytes) -> None:
@@ -329,6 +330,38 @@ async def test_the_dialects_of_csv(
     assert [str if isinstance(value, str) else value for value in values] == expected
 
 
+@pytest.mark.parametrize(
+    ("row", "options", "expected"),
+    [
+        (", ", {}, [None, None]),
+        ("NA,2", {}, ["NA", True]),
+        ('"NA", -999', {"null_values": ["NA", "-999"]}, [None, None]),
+        ('NAP,"-9,9"', {"null_values": ["NA", "-9,9"], "decimal_comma": ["amps"]}, ["NAP", None]),
+        (",0", {"null_values": []}, ["", False]),
+    ],
+)
+async def test_a_missing_cell_is_null_for_every_type_and_in_expressions(
+    follower: Follower, row: str, options: Any, expected: list[Any]
+) -> None:
+    append(follower.folder / "a.csv", f"number,state,amps\n1,{row}\n")
+    fields = {"value": {"state": "state", "is_on": "to_float(amps) > 1"}}
+    await follower.open({"state": "str?", "is_on": "bool?"}, format="csv", fields=fields, **options)
+    (record,) = await follower.poll()
+    assert [record.get("state"), record.get("is_on")] == expected
+
+
+async def test_a_missing_cell_of_a_plain_number_is_bad_quality(follower: Follower) -> None:
+    append(follower.folder / "a.csv", "number,amps\n1,\n")
+    await follower.open("float", format="csv", fields={"value": "amps"})
+    assert [reading.quality for reading in (await follower.source.read()).items] == ["bad"]
+
+
+@pytest.mark.parametrize(("form", "markers"), [("lines", ["NA"]), ("csv", "NA"), ("csv", [-999])])
+def test_null_values_are_strings_of_csv(tmp_path: Path, form: Any, markers: Any) -> None:
+    with pytest.raises(ConfigError, match="null_values"):
+        FileSource(tmp_path, pattern="*", format=form, null_values=markers)
+
+
 async def test_a_line_can_have_any_end(follower: Follower) -> None:
     append(follower.folder / "log", "0\r1")
     await follower.open(since="now")
@@ -441,7 +474,7 @@ def test_the_rows_below_a_wide_header_do_not_each_read_it() -> None:
             reads += 1
             return super().__iter__()
 
-    form = RowFormat(True, "utf-8", 0, Columns(map(str, range(1000))), ",", ())
+    form = RowFormat(True, "utf-8", 0, Columns(map(str, range(1000))), ",", (), ())
     rows = RowParser(form, b"a\n").rows(b"a\n" * 100, b"", is_final=False, is_stuck=False)
     assert [row.error for row in rows] == ["it has 1 columns instead of 1000"] * 100
     assert reads < 10

@@ -29,6 +29,7 @@ class RowFormat(NamedTuple):
     columns: Sequence[str] | None
     delimiter: str
     decimal_comma: Sequence[str]
+    null_values: Sequence[str]
 
     def checked(self) -> RowFormat:
         """Return the settings with the usual name of the encoding. Raises `ConfigError` if one is invalid."""
@@ -53,7 +54,14 @@ class RowFormat(NamedTuple):
             raise ConfigError("columns must be a list of distinct names", item="columns")
         if isinstance(self.decimal_comma, str):
             raise ConfigError("decimal_comma must be a list of columns", item="decimal_comma")
-        return self._replace(encoding=encoding)
+        try:
+            null_values = [text.strip() for text in msgspec.convert(self.null_values, list[str])]
+        except msgspec.ValidationError:
+            fix = 'write them as in the file, such as ["", "NA", "-999"]'
+            raise ConfigError("null_values must be a list of strings", fix=fix, item="null_values") from None
+        if not self.is_csv and any(null_values):
+            raise ConfigError("only CSV has null_values", fix='set format = "csv"', item="format")
+        return self._replace(encoding=encoding, null_values=null_values)
 
 
 class Row(NamedTuple):
@@ -203,8 +211,9 @@ class RowParser:
         if any(cells[len(columns) :]) or len(cells) < width:
             return Row(b"", error=f"it has {len(cells)} columns instead of {len(columns)}"), end
         named = {name: cell for name, cell in zip(columns, cells, strict=False) if name}
+        nulls = {name: None for name, cell in named.items() if cell.strip() in self._form.null_values}
         named |= {name: _with_point(named[name]) for name in self._form.decimal_comma if name in named}
-        return Row(b"", msgspec.json.encode(named)), end
+        return Row(b"", msgspec.json.encode(named | nulls)), end
 
 
 def _has_duplicates(columns: Sequence[str]) -> bool:

@@ -76,6 +76,8 @@ class FileSource:
     :param columns: the names of the columns, for CSV files without a header
     :param delimiter: the character between the columns
     :param decimal_comma: the columns in which a cell such as `1.234,5` is the number 1234.5
+    :param null_values: the cells of CSV that are null, such as `["", "NA", "-999"]`. They are compared as
+        text, without quotes and surrounding spaces. With `[]`, an empty cell is an empty string
     :param complete_after: the last row needs no end of line once its file has not changed for this long
     :raises ConfigError: if an argument is invalid
     :raises WiringError: if a duration is invalid
@@ -100,6 +102,7 @@ class FileSource:
         columns: Sequence[str] | None = None,
         delimiter: str = ",",
         decimal_comma: Sequence[str] = (),
+        null_values: Sequence[str] = ("",),
         complete_after: Duration | None = None,
     ) -> None:
         self._folder = AllowedPath.of(folder)
@@ -111,7 +114,7 @@ class FileSource:
         if format not in ("lines", "csv") or since not in ("first", "now"):
             raise ConfigError("format must be lines or csv, and since must be first or now", item="format")
         self._form = RowFormat(
-            format == "csv", encoding, skip_lines, columns, delimiter, decimal_comma
+            format == "csv", encoding, skip_lines, columns, delimiter, decimal_comma, null_values
         ).checked()
         self._decoder = MessageDecoder(fields)
         self._has_ids = "id" in (fields or {})
