@@ -116,3 +116,9 @@ async def test_the_bounds_reach_other_nodes_later_pipelines_dead_letters_and_exp
         assert row["window_start"] == "1970-01-01T22:00:00.000000000Z"
         assert row["window_end"] == "1970-01-01T23:00:00.000000000Z"
     assert "window_end" not in (await office.history(READINGS)).to_arrow().column_names
+
+    watch = f"route watch {HOURS.text} --count 1"
+    line = (await mesh.command(watch)).out
+    assert "window 1970-01-01T22:00:00.000000000Z to 1970-01-01T23:00:00.000000000Z" in line
+    document = json.loads((await mesh.command(f"{watch} --json")).out)
+    assert (document["window_start"], document["window_end"]) == (22 * HOUR_NS, 23 * HOUR_NS)

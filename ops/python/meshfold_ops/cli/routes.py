@@ -25,10 +25,12 @@ from meshfold_core.errors import (
     TransportTimeout,
     WiringError,
 )
+from meshfold_core.history.gap import time_text
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event, event_document, queried_event
 from meshfold_core.model.keys import FullKey, is_selected
 from meshfold_core.model.registry import Action
+from meshfold_core.model.results import bounds_of
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_core.writes.device_state import DeviceState
@@ -390,13 +392,22 @@ def _age(event: QueriedEvent) -> str:
     return f"  ({round((time.time_ns() - event.time) / 1e9)} s old)"
 
 
-def _line(event: QueriedEvent) -> str:
+def _line(event: QueriedEvent, window: str = "") -> str:
     parts = {"device": event.device, "key": event.key}
     key = "".join(f"  {name} {json.dumps(part)}" for name, part in parts.items() if part is not None)
     value = json.dumps(event.value)
     if event.omitted_bytes is not None:
         value = f"({event.omitted_bytes} bytes; `meshfold route watch` prints whole values)"
-    return f"{event.route} #{event.seq} {value}{key}" + ("  (provisional)" if event.provisional else "")
+    return f"{event.route} #{event.seq} {value}{key}{window}" + (
+        "  (provisional)" if event.provisional else ""
+    )
+
+
+def _window(event: Event[Any]) -> str:
+    if event.window_end is None:
+        return ""
+    start = "up" if event.window_start is None else time_text(event.window_start)
+    return f"  window {start} to {time_text(event.window_end)}"
 
 
 async def _watched(
@@ -451,9 +462,10 @@ def watch(
         async with contextlib.aclosing(_watched(node, route, device, key, provisional=provisional)) as events:
             async for event in events:
                 document = event_document(event)
-                sys.stdout.write(
-                    (json.dumps(document) if call.as_json else _line(QueriedEvent(**document))) + "\n"
-                )
+                if call.as_json:
+                    sys.stdout.write(json.dumps(document | bounds_of(event)) + "\n")
+                else:
+                    sys.stdout.write(_line(QueriedEvent(**document), _window(event)) + "\n")
                 sys.stdout.flush()
                 seen += 1
                 if seen == count:
