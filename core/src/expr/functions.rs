@@ -156,6 +156,9 @@ fn contains(args: &[Value]) -> Result<Value, Fault> {
 }
 
 fn to_int(args: &[Value]) -> Result<Value, Fault> {
+    if is_blank(&args[0]) {
+        return Ok(Value::None);
+    }
     if let [digits, base] = args {
         return strings::int_in_base(digits, base);
     }
@@ -169,7 +172,15 @@ fn to_int(args: &[Value]) -> Result<Value, Fault> {
     }
 }
 
+/// Whether a value is a text that stands for a missing number, as an empty cell of CSV does.
+fn is_blank(value: &Value) -> bool {
+    matches!(value, Value::Str(text) if text.trim().is_empty())
+}
+
 fn to_float(args: &[Value]) -> Result<Value, Fault> {
+    if is_blank(&args[0]) {
+        return Ok(Value::None);
+    }
     Ok(Value::Float(match &args[0] {
         Value::Str(text) => text
             .trim()
