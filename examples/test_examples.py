@@ -48,8 +48,8 @@ SLOW = {
     "actors/network_on_two_nodes",
     "applications/web_shop",
 }
-#: They need recordings and large libraries, and run in `make test-library`.
-LIBRARY = {"library/sound_alarm", "library/camera_inference"}
+#: They need recordings, large libraries or a build, and run in `make test-library`.
+LIBRARY = {"library/sound_alarm", "library/camera_inference", "actors/rust_actor"}
 #: They run in `make test-clients`.
 LANGUAGES = {"languages/go", "languages/typescript"}
 EXAMPLES = sorted(path.parent.relative_to(HERE).as_posix() for path in HERE.glob("*/*/output.txt"))

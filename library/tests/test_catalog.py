@@ -12,7 +12,6 @@ from meshfold.actors import Network, template, templates
 from meshfold.core import Graph
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
-from meshfold_actors.templates.extensions import extension
 
 
 @pytest.mark.slow
@@ -39,7 +38,6 @@ def test_a_network_of_templates_is_saved_and_loaded(tmp_path: Path) -> None:
 def test_a_missing_library_names_the_extra_and_a_typo_the_template(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wgpu", None)
     monkeypatch.delitem(sys.modules, "meshfold_library.gpu", raising=False)
-    extension.cache_clear()
     with pytest.raises(WiringError, match="install meshfold with the extra `gpu`"):
         template("gpu.shader")
     with pytest.raises(WiringError, match=r"signal\.filter"):

@@ -10,6 +10,7 @@ import importlib
 from importlib import metadata
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from meshfold_actors.packages.loading import load_entry_point
 from meshfold_core.errors import ConfigError, SchemaMismatch
 from meshfold_core.extras import install_hint
 from meshfold_core.model.arguments import suggestion
@@ -71,7 +72,8 @@ def load_class(name: str) -> Any:
 def find_class(kind: Kind, use: str) -> Any:
     """Return the class of a source or a sink. A built-in connector takes precedence over an entry point.
 
-    :raises ConfigError: if there is none, or it cannot be imported
+    :raises ConfigError: if there is none, or the library of a built-in connector is not installed
+    :raises EffectDenied, WiringError: in the same cases as `load_entry_point`
     """
     built_in = {name: getattr(entry, kind) for name, entry in _BUILT_IN.items() if getattr(entry, kind)}
     if use in built_in:
@@ -80,7 +82,4 @@ def find_class(kind: Kind, use: str) -> Any:
     if use not in added.names:
         known = sorted({*built_in, *added.names})
         raise ConfigError(f"there is no {kind} {use!r:.80}", fix=suggestion(use, known), item=use)
-    try:
-        return added[use].load()
-    except Exception as error:
-        raise ConfigError(f"the {kind} {use} cannot be imported: {error!r}", item=use) from error
+    return load_entry_point(added[use], kind)

@@ -130,7 +130,7 @@ def test_an_unsigned_pack_is_in_the_audit_log(meshfold: Command) -> None:
     assert "packs.trust" in meshfold("pack load u", 2)
     meshfold("pack load u --unsigned")
     assert "pack_load units@2.0.0: unsigned" in meshfold("audit log --file packs/audit.log")
-    assert meshfold("pack ls").split() == ["units@2.0.0", "unsigned", "scale"]
+    assert meshfold("pack ls").splitlines()[0].split() == ["units@2.0.0", "unsigned", "scale"]
     Path("packs/units@2.0.0/pack.mfpack").write_bytes(b"")
     assert "damaged" in meshfold("pack ls", 1)
     meshfold("pack rm units@2.0.0")

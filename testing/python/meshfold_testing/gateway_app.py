@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -45,6 +45,8 @@ class GatewayApp:
     :param actors: your own actor classes, by the names that the file has in `use`
     :param allow: the allow list of the machine. With None, the sources and sinks may name any address, file
         or secret, and the actors may have no side effects
+    :param packages: the installed packages whose templates and connectors a file of the rules may use, like
+        `packages` in the table `[allow]`
     """
 
     def __init__(
@@ -56,6 +58,7 @@ class GatewayApp:
         sinks: Mapping[str, Callable[[], Sink]] | None = None,
         actors: Mapping[str, object] | None = None,
         allow: Effects | None = None,
+        packages: Sequence[str] = (),
     ) -> None:
         #: the gateway file
         self.file = None if file is None else Path(file)
@@ -71,6 +74,7 @@ class GatewayApp:
             enforces=allow is not None,
             variables=variables or {},
             replace_connector=self._replace,
+            packages=packages,
         )
 
     def source(self, name: str) -> SimulatedSource:

@@ -7,8 +7,11 @@ import math
 from importlib.metadata import entry_points
 from typing import Any, Final
 
+from meshfold_actors.packages.loading import load_entry_point
 from meshfold_actors.reflow.components import Component
 from meshfold_actors.reflow.settings import Settings, choose, no_equivalent
+from meshfold_core.errors import WiringError
+from meshfold_core.logs import get_logger
 
 __all__ = ("COVERED", "IMPORTED", "advice", "library_component")
 
@@ -135,7 +138,13 @@ COVERED: Final = {
 @functools.cache
 def _extensions() -> list[Any]:
     """Return the modules with which installed packages add to `IMPORTED` and `COVERED`."""
-    return [point.load() for point in sorted(entry_points(group="meshfold.reflow"))]
+    modules: list[Any] = []
+    for point in sorted(entry_points(group="meshfold.reflow")):
+        try:
+            modules.append(load_entry_point(point, "importer"))
+        except WiringError as error:
+            get_logger("meshfold.actors").warning("some components of reflow are unavailable: %s", error)
+    return modules
 
 
 def library_component(name: str) -> Component | None:

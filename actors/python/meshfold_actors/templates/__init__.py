@@ -48,8 +48,8 @@ def template(name: str, /, **parameters: Any) -> Blueprint:
     42.0
 
     :param parameters: plain data, expressions and paths. `Network.add` checks their values
-    :raises WiringError: if there is no such template or parameter, a value is not plain data, or the template
-        needs an extra that is not installed
+    :raises WiringError: if there is no such template or parameter, a value is not plain data, the template
+        needs an extra that is not installed, or its package is incompatible or cannot be imported
     """
     check_type("the name of a template", name)
     entry = _find(name)
@@ -66,7 +66,8 @@ def templates(family: str | None = None) -> tuple[TemplateInfo, ...]:
 
     :param family: describe the installed templates of this family instead, such as `signal`.
         This imports their libraries
-    :raises WiringError: if there is no such family, or its extra is not installed
+    :raises WiringError: if there is no such family, its extra is not installed, or its package is
+        incompatible or cannot be imported
     """
     if family is None:
         return tuple(entry.info(group) for group in _GROUPS for entry in _entries(group).values())

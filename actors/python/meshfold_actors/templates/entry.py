@@ -14,6 +14,7 @@ import msgspec
 
 from meshfold_actors.actor import Actor, Blueprint, NativeActor
 from meshfold_actors.names import unknown
+from meshfold_actors.packages.package import MESHFOLD, Package
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.expressions import Expr
@@ -66,6 +67,8 @@ class TemplateInfo(msgspec.Struct, frozen=True, kw_only=True):
     :param effects: the fields of `Effects` that it needs
     :param native: whether it runs in the engine, without Python
     :param example: parameters with which it can be added
+    :param package: the installed package that provides it, which is `meshfold` for its own templates
+    :param version: the version of that package
     """
 
     name: str
@@ -78,6 +81,8 @@ class TemplateInfo(msgspec.Struct, frozen=True, kw_only=True):
     effects: tuple[str, ...]
     native: bool
     example: dict[str, Any]
+    package: str
+    version: str
 
 
 def port_words(ports: str) -> dict[str, str]:
@@ -99,6 +104,7 @@ class Entry:
     outputs: str
     example: dict[str, Any]
     effects: tuple[str, ...] = ()
+    package: Package = MESHFOLD
 
     def blueprint(self, parameters: Mapping[str, Any]) -> Blueprint:
         """Return the class with its parameters as plain data. Raises the same error as `template`."""
@@ -139,6 +145,8 @@ class Entry:
             effects=self.effects,
             native=issubclass(kind, NativeActor),
             example=copy.deepcopy(self.example),
+            package=self.package.name,
+            version=self.package.version,
         )
 
 

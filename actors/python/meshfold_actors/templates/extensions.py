@@ -18,14 +18,16 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from meshfold_actors.actor import Actor
+from meshfold_actors.packages.loading import load_entry_point
+from meshfold_actors.packages.package import MESHFOLD, Package, package_of
 from meshfold_actors.ports import In, Out, Var, ports_of
 from meshfold_actors.templates.entry import Entry
-from meshfold_core.errors import SchemaMismatch, WiringError
+from meshfold_core.errors import WiringError
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
-__all__ = ("extension", "extension_names")
+__all__ = ("extension", "extension_names", "template_packages")
 
 GROUP: Final = "meshfold.templates"
 
@@ -46,25 +48,30 @@ def extension_names() -> list[str]:
     return list(_points())
 
 
-@functools.cache
-def extension(name: str) -> Entry:
-    """Import one of `extension_names`.
+def template_packages() -> dict[Package, list[str]]:
+    """Return the packages other than Meshfold that have templates, with their names. Nothing is imported."""
+    packages: dict[Package, list[str]] = {}
+    for name, points in _points().items():
+        for package in map(package_of, points):
+            if package.name != MESHFOLD.name:
+                packages.setdefault(package, []).append(name)
+    return dict(sorted(packages.items()))
 
-    :raises WiringError: if a library that it needs is missing, two packages have it, or it is not a template
+
+def extension(name: str) -> Entry:
+    """Import one of `extension_names`. Raises the errors of `load_entry_point`.
+
+    :raises WiringError: also if two compatible packages have it, or it is not a template
     """
-    point, *others = _points()[name]
+    points = _points()[name]
+    point, *others = [own for own in points if not package_of(own).incompatibility] or points[:1]
     if others:
         raise WiringError(
             f"the template {name} is in {point.module} and in {others[0].module}",
             fix="uninstall one of the packages",
             item=name,
         )
-    try:
-        kind = point.load()
-    except (ImportError, SchemaMismatch) as error:
-        raise WiringError(
-            f"the template {name} cannot be loaded: {error}", fix=_fix(point), item=name
-        ) from error
+    kind = load_entry_point(point, "template")
     is_actor = isinstance(kind, type) and issubclass(kind, Actor)
     if not is_actor or not issubclass(vars(kind).get("Config", object), msgspec.Struct):
         raise WiringError(
@@ -74,16 +81,14 @@ def extension(name: str) -> Entry:
         )
     inputs, outputs = getattr(kind, "described_ports", (_words(kind, In), _words(kind, Out)))
     return Entry(
-        name, lambda: kind, inputs, outputs, getattr(kind, "example", {}), getattr(kind, "needs", ())
+        name,
+        lambda: kind,
+        inputs,
+        outputs,
+        getattr(kind, "example", {}),
+        getattr(kind, "needs", ()),
+        package_of(point),
     )
-
-
-def _fix(point: EntryPoint) -> str:
-    family = point.name.partition(".")[0]
-    package = point.dist
-    if package is not None and family in package.metadata.get_all("Provides-Extra", ()):
-        return f"install {package.name} with the extra `{family}`, from the same source as before"
-    return f"install what {point.module} needs"
 
 
 def _words(kind: type[Actor], side: type[In[Any] | Out[Any]]) -> str:

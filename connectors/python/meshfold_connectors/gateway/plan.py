@@ -7,7 +7,7 @@ Creating a plan opens no connection and reads no secret.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -20,6 +20,7 @@ from meshfold_actors.files.loader import Loader, PackSource
 from meshfold_actors.files.syntax import convert, located
 from meshfold_actors.names import unknown
 from meshfold_actors.network import Network
+from meshfold_actors.packages.loading import only_packages
 from meshfold_actors.spec import ActorSpec, ConnectionSpec, NetworkSpec
 from meshfold_connectors.connector_classes import Kind, extra_of, find_class, load_class
 from meshfold_connectors.endpoint import Reach
@@ -58,6 +59,7 @@ class GatewayEnvironment:
     :param variables: what each `${NAME}` stands for
     :param replace_connector: for tests. It gets the kind, the name and the validated connector of each source
         and sink, and returns the connector to run in its place. The HTTP API is then not served
+    :param packages: the installed packages whose templates and connectors a file of the rules may use
     """
 
     effects: Effects
@@ -67,6 +69,7 @@ class GatewayEnvironment:
     node: str = ""
     variables: Mapping[str, object] = field(default_factory=dict[str, object])
     replace_connector: Callable[[Kind, str, Any], Any] | None = None
+    packages: Sequence[str] = ()
 
 
 class PlannedConnector(NamedTuple):
@@ -105,6 +108,10 @@ class Plan:
         self._environment = environment
         self._with_sinks = with_sinks
         document = self.document = read_document(data, file, environment.node, environment.variables)
+        #: A file that the machine's own user starts may use every installed package.
+        self._allowed_packages: Callable[[], contextlib.AbstractContextManager[None]] = (
+            contextlib.nullcontext if bundle is None else lambda: only_packages(environment.packages)
+        )
         self.bundled = bundle and bundle.copies
         self.errors: list[MeshfoldError] = []
         self.needs: dict[Reach, None] = {}
@@ -142,7 +149,7 @@ class Plan:
             return
         for kind, entries in (("source", document.sources), ("sink", document.sinks if with_sinks else {})):
             for name, own in entries.items():
-                with self._at(f"{kind}s.{name:.100}"):
+                with self._at(f"{kind}s.{name:.100}"), self._allowed_packages():
                     self._add_connector(name, own)
         self._check_loops()
         if document.api is not None and with_sinks:
@@ -370,7 +377,8 @@ class Plan:
             errors,
         )
         before = len(errors or ())
-        loader.declare(net, self.network, f"{self.file}: ")
+        with self._allowed_packages():
+            loader.declare(net, self.network, f"{self.file}: ")
         pairs: list[tuple[Route[Any], Route[Any]]] = []
         for link in self.links if len(errors or ()) == before else ():
             try:

@@ -13,8 +13,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from meshfold_actors.effects import Effects
 from meshfold_actors.files.syntax import parse, read_file
 from meshfold_actors.network import Network
@@ -62,12 +60,14 @@ def environment_of(
     :param variables: the values of `--var`
     :raises ConfigError: if the settings or options are invalid
     """
+    settings = load_allow_settings(config, allowed)
     return GatewayEnvironment(
-        Effects(**msgspec.structs.asdict(load_allow_settings(config, allowed))),
+        Effects(**settings.effects()),
         actors_of(modules),
         Packs.open(config),
         enforces,
         variables=dict(map(_variable, variables or ())),
+        packages=settings.packages,
     )
 
 

@@ -97,7 +97,7 @@ def run_network(
     """Run a network file that is not a gateway. The result is that of `_serve`."""
     allowed = load_allow_settings(where.config, where.allowed)
     packs = Packs.open(where.config)
-    effects = Effects(**msgspec.structs.asdict(allowed))
+    effects = Effects(**allowed.effects())
     options: dict[str, Any] = {"effects": effects, "packs": packs}
     with contextlib.ExitStack() as held, _naming_options():
         if not where.has_node:

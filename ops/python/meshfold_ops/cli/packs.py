@@ -109,9 +109,10 @@ def load(
 
 @app.command()
 def ls(config: Config = None, as_json: AsJson = False) -> None:
-    """List and verify the loaded packs.
+    """List and verify the loaded packs, and list the installed packages that have templates.
 
-    Exits with 1 if a pack is damaged or no longer trusted.
+    No package is imported. Exits with 1 if a pack is damaged or no longer trusted, or if a package is
+    incompatible with this version of Meshfold.
 
     Example: meshfold pack ls
     """
@@ -119,12 +120,19 @@ def ls(config: Config = None, as_json: AsJson = False) -> None:
 
     packs = Packs.open(config)
     rows = [_row(packs, pack_id) for pack_id in packs.ids()]
-    lines = [
-        f"{row['id']:<24} {row['state']:<10} {row.get('error') or ', '.join(row['templates'])}"
-        for row in rows
-    ] or [f"no pack is loaded in {packs.folder}"]
-    emit({"dir": str(packs.folder), "packs": rows}, as_json=as_json, lines=lambda _: lines)
-    raise typer.Exit(int(any(row["state"] in ("damaged", "untrusted") for row in rows)))
+    packages = _package_rows(config)
+    lines = [_line(row["id"], row) for row in rows] or [f"no pack is loaded in {packs.folder}"]
+    for row in packages:
+        rollouts = "allowed" if row["rollouts"] else "not allowed"
+        lines.append(_line(f"{row['name']} {row['version']}", row) + f" (package, {rollouts} for rollouts)")
+    emit(
+        {"dir": str(packs.folder), "packs": rows, "packages": packages},
+        as_json=as_json,
+        lines=lambda _: lines,
+    )
+    raise typer.Exit(
+        int(any(row["state"] in ("damaged", "untrusted", "incompatible") for row in rows + packages))
+    )
 
 
 @app.command()
@@ -141,6 +149,27 @@ def rm(
 
     Packs.open(config).remove(pack)
     emit({"removed": pack}, as_json=as_json, lines=lambda _: [f"removed {pack}"])
+
+
+def _line(name: str, row: dict[str, Any]) -> str:
+    return f"{name:<24} {row['state']:<10} {row.get('error') or ', '.join(row['templates'])}"
+
+
+def _package_rows(config: Path | None) -> list[dict[str, Any]]:
+    from meshfold_actors.templates.extensions import template_packages
+    from meshfold_mesh.member.config.settings import load_allow_settings
+
+    allowed = load_allow_settings(config, {}).packages
+    return [
+        {
+            **package._asdict(),
+            "state": "incompatible" if package.incompatibility else "installed",
+            "error": package.incompatibility,
+            "templates": names,
+            "rollouts": package.is_among(allowed),
+        }
+        for package, names in template_packages().items()
+    ]
 
 
 def _row(packs: Packs, pack_id: str) -> dict[str, Any]:

@@ -150,6 +150,12 @@ class AllowSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     #: `PATH@host:port` for a file or folder that `$file` may read for that server, and `$NAME@host:port` for
     #: a variable that `$env` may read
     secrets: list[str] = msgspec.field(default_factory=list)
+    #: installed Python packages whose templates and connectors a gateway file of the rules may use
+    packages: list[str] = msgspec.field(default_factory=list)
+
+    def effects(self) -> dict[str, list[str]]:
+        """Return the lists that are arguments of `Effects`."""
+        return {name: own for name, own in msgspec.structs.asdict(self).items() if name != "packages"}
 
 
 class Settings(msgspec.Struct, forbid_unknown_fields=True):

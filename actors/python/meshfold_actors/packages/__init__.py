@@ -1,0 +1,1 @@
+"""Installed Python packages that extend Meshfold through entry points."""
