@@ -128,7 +128,7 @@ test-clients: bootstrap
 
 test-library: $(UV)
 	$(SYNC) --group library
-	$(UV) pip install --python $(BIN)/python --editable 'library/media[audio,draw,model,scene]' --group library/media/pyproject.toml:test
+	$(UV) pip install --python $(BIN)/python --editable 'library/media[audio,draw,model,scene,shader]' --group library/media/pyproject.toml:test
 	tools/library_test.sh $(ARGS)
 
 INSTALL_PROFILE ?= release

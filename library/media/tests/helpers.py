@@ -8,6 +8,7 @@ from typing import Any
 import numpy
 
 from library.tests.support.workbench import Workbench
+from meshfold.library import Image
 from meshfold_media import Mesh
 
 RATE = 16_000
@@ -34,3 +35,10 @@ def level_db(samples: Any) -> float:
 def volume_of(mesh: Mesh) -> float:
     """Return the volume by the divergence theorem. It is negative if the triangles face inwards."""
     return float(numpy.linalg.det(mesh.vertices[mesh.faces].astype(float)).sum() / 6)
+
+
+def assert_shows(image: Image, light: Any, levels: float = 2) -> None:
+    """Assert that each pixel is within some levels of the sRGB encoding of linear light."""
+    light = numpy.broadcast_to(light, image.pixels[..., :3].shape).clip(0, 1)
+    srgb = numpy.where(light <= 0.0031308, 12.92 * light, 1.055 * light ** (1 / 2.4) - 0.055)
+    numpy.testing.assert_allclose(image.pixels[..., :3], 255 * srgb, atol=levels)

@@ -46,7 +46,7 @@ def test_the_package_imports_only_the_public_modules_of_meshfold() -> None:
     assert {module for module in modules if "meshfold" in module} == {"meshfold", "meshfold_media"}
 
 
-@pytest.mark.parametrize("family", ["audio", "draw", "model", "scene"])
+@pytest.mark.parametrize("family", ["audio", "draw", "model", "scene", "shader"])
 def test_the_example_of_each_template_starts_from_a_file(family: str, tmp_path: Path) -> None:
     for info in templates(family):
         with Workbench(info.name, **info.example) as bench:

@@ -40,6 +40,7 @@ class Component:
     :param differs: how the template still behaves differently
     :param fields: outputs that are now a field of another one, as `old:output.field`
     :param translation: makes parameters of the settings, instead of the translation that the template has
+    :param starts_itself: whether initial events other than objects only started it, and so are left out
     """
 
     template: str
@@ -49,6 +50,7 @@ class Component:
     differs: str = ""
     fields: str = ""
     translation: Callable[[Settings], dict[str, Any]] | None = None
+    starts_itself: bool = False
 
     def port(self, name: str) -> str:
         """Return the new name of a port."""

@@ -184,11 +184,12 @@ class Importer:
 
     def _connection(self, link: Connection) -> None:
         component = self._components.get(self._names.get(link.to.node_id, ""))
-        timed = component is not None and (
+        needless = component is not None and (
             (component.template in ("interval", "cron", "http_listen") and not link.source.node_id)
             or (component.template, self._fold(link.to.port)) == ("machine", "tick")
+            or (component.starts_itself and _only_starts(link))
         )
-        if timed:
+        if needless:
             self.changes.append(f"{link.to}: left out, because the actor needs no such events")
             return
         sink = self._port(link.to, True)
@@ -310,6 +311,10 @@ class Importer:
         except (WiringError, SchemaMismatch, EncodeError) as error:
             install = f"; {error.fix}" if error.fix.startswith("install ") else ""
             self._refused.append(f"{what:.200}: {error.what}{install}")
+
+
+def _only_starts(link: Connection) -> bool:
+    return not link.source.node_id and not isinstance(untagged(link.data, str(link.to)), dict)
 
 
 def _plain(name: str) -> str:

@@ -5,5 +5,6 @@ that the templates exchange, besides `Signal` and `Image` of `meshfold.library`.
 """
 
 from meshfold_media.records import Clip, HeightMap, Mesh, SceneState
+from meshfold_media.shader.expression import Shader
 
-__all__ = ("Clip", "HeightMap", "Mesh", "SceneState")
+__all__ = ("Clip", "HeightMap", "Mesh", "SceneState", "Shader")

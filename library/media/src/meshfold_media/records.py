@@ -19,11 +19,17 @@ class Mesh(msgspec.Struct, frozen=True):
     :param vertices: a float32 array of shape (n, 3), in metres
     :param faces: an int32 array of shape (m, 3), with the indices of each triangle's vertices. They are
         counter-clockwise when seen from outside
-    :raises ValueError: if there is no triangle, an index is out of range, or a coordinate is not finite
+    :param colors: a float32 array of shape (n, 3), with the linear RGB colour of each vertex from 0 to 1.
+        It is empty if the mesh has no colours
+    :raises ValueError: if there is no triangle, an index or a colour is out of range, a coordinate is not
+        finite, or the numbers of colours and vertices differ
     """
 
     vertices: Annotated[Array, Schema.tensor("float32", (None, 3))]
     faces: Annotated[Array, Schema.tensor("int32", (None, 3))]
+    colors: Annotated[Array, Schema.tensor("float32", (None, 3))] = msgspec.field(
+        default_factory=lambda: numpy.empty((0, 3), "float32")
+    )
 
     def __post_init__(self) -> None:
         if not self.faces.size:
@@ -32,11 +38,19 @@ class Mesh(msgspec.Struct, frozen=True):
             raise ValueError("a triangle refers to a vertex that does not exist")
         if not numpy.isfinite(self.vertices).all():
             raise ValueError("a vertex is not finite")
+        if self.colors.size and not (
+            self.colors.shape == self.vertices.shape and 0 <= self.colors.min() <= self.colors.max() <= 1
+        ):
+            raise ValueError("each vertex needs a colour of three numbers from 0 to 1")
 
     @classmethod
-    def of(cls, vertices: Any, faces: Any) -> Mesh:
+    def of(cls, vertices: Any, faces: Any, colors: Any = ()) -> Mesh:
         """Create a mesh from lists, or from arrays of any numeric type."""
-        return cls(numpy.ascontiguousarray(vertices, "float32"), numpy.ascontiguousarray(faces, "int32"))
+        return cls(
+            numpy.ascontiguousarray(vertices, "float32"),
+            numpy.ascontiguousarray(faces, "int32"),
+            numpy.ascontiguousarray(colors if len(colors) else numpy.empty((0, 3)), "float32"),
+        )
 
 
 class HeightMap(msgspec.Struct, frozen=True):
@@ -74,6 +88,7 @@ class SceneState(msgspec.Struct, frozen=True):
     :param rotations: quaternions as (x, y, z, w), relative to the parent
     :param colors: as `#rrggbb`, for objects that are not loaded from a file
     :param clips: the clips to blend. They are applied before the other fields
+    :param time: in seconds, for animated materials. They get 7 digits of it, so count from a recent start
     """
 
     joints: dict[str, Finite] = msgspec.field(default_factory=dict)
@@ -81,3 +96,4 @@ class SceneState(msgspec.Struct, frozen=True):
     rotations: dict[str, tuple[Finite, Finite, Finite, Finite]] = msgspec.field(default_factory=dict)
     colors: dict[str, Color] = msgspec.field(default_factory=dict)
     clips: dict[str, Clip] = msgspec.field(default_factory=dict)
+    time: Finite = 0.0

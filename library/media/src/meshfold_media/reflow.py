@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypedDict
 
 #: Returns the parameters of a template. Its argument has `get(name, type, default)` for the settings.
 Translation: TypeAlias = Callable[[Any], dict[str, Any]]
@@ -119,6 +119,72 @@ def _noise(settings: Any) -> dict[str, Any]:
     )(settings)
 
 
+def _shader(template: str, translation: Translation, ports: str = "", differs: str = "") -> dict[str, Any]:
+    ports = f"shader:out _trigger:trigger {ports}"
+    return _component(f"shader.{template}", translation, ports, differs) | {"starts_itself": True}
+
+
+def _values(settings: Any, **inputs: tuple[str, Any]) -> dict[str, Any]:
+    """Translate the inputs of a shader node, each given as the name of its setting, if any, and a default."""
+    values = {name: settings.get(old, Any, default) for name, (old, default) in inputs.items()}
+    # A constant can also be a node, such as {"type": "constFloat", "c": 1}.
+    return {name: it.get("c", it) if isinstance(it, dict) else it for name, it in values.items()}
+
+
+def _node(
+    operation: str | Callable[[Any], str], ports: str = "", differs: str = "", /, **inputs: tuple[str, Any]
+) -> dict[str, Any]:
+    def translate(settings: Any) -> dict[str, Any]:
+        name = operation if isinstance(operation, str) else operation(settings)
+        return {"operation": name, "values": _values(settings, **inputs)}
+
+    return _shader("node", translate, ports, differs)
+
+
+def _pattern(
+    operation: str | Callable[[Any], str], ports: str = "", differs: str = "", /, **inputs: tuple[str, Any]
+) -> dict[str, Any]:
+    return _node(operation, ports, differs, vector=("", "world_position"), scale=("scale", 5), **inputs)
+
+
+def _math(settings: Any) -> dict[str, Any]:
+    operation = settings.get("op", str, "add")
+    # With these values, `a` is unchanged if `b` is not connected, as in reflow.
+    neutral = {"multiply": 1, "divide": 1, "power": 1, "min": 1e9, "max": -1e9}
+    return {
+        "operation": "mix" if operation == "lerp" else operation,
+        "values": {"b": neutral[operation]} if operation in neutral else {},
+    }
+
+
+def _color(settings: Any) -> dict[str, Any]:
+    return {"operation": "value", "values": {"a": [settings.get(name, float, 0.8) for name in "rgb"]}}
+
+
+class _Stop(TypedDict):
+    position: float
+    color: tuple[float, float, float, float]
+
+
+def _ramp(settings: Any) -> dict[str, Any]:
+    stops = settings.get("stops", list[_Stop])
+    return {} if stops is None else {"stops": [[stop["position"], stop["color"][:3]] for stop in stops]}
+
+
+def _material(settings: Any) -> dict[str, Any]:
+    return _values(
+        settings,
+        color=("base_color", 0.8),
+        metalness=("metallic", 0),
+        roughness=("roughness", 0.5),
+        emissive=("emission", 0),
+        emissive_strength=("emission_strength", 0),
+        alpha=("alpha", 1),
+        ior=("ior", 1.5),
+    )
+
+
+_DRAWN: Final = "it draws its pattern, and not one colour"
 _ZERO: Final = (0.0, 0.0, 0.0)
 _ONE: Final = (1.0, 1.0, 1.0)
 _UP: Final = (0.0, 1.0, 0.0)
@@ -219,6 +285,98 @@ IMPORTED: Final[dict[str, dict[str, Any]]] = {
         f"sdf_smooth_{operation}": _combination(operation, smoothness=("smoothness", 0.3))
         for operation in _OPERATIONS
     },
+    "shader_position": _node("world_position"),
+    "shader_normal": _node("world_normal"),
+    "shader_texcoord": _node("uv"),
+    "shader_time": _node("time"),
+    "shader_vertex_color": _node("vertex_color"),
+    "shader_const_float": _node("value", a=("value", 0)),
+    "shader_const_color": _shader("node", _color),
+    "shader_math": _shader(
+        "node",
+        _math,
+        differs="a number counts as three equal components, a divisor can be negative, and the operation"
+        " also applies if `b` is not connected",
+    ),
+    "shader_color_mix": _node(
+        lambda settings: f"mix_{settings.get('mode', str, 'mix')}".removesuffix("_mix"),
+        "fac:factor",
+        a=("a", 0),
+        b=("b", 1),
+        factor=("fac", 0.5),
+    ),
+    "shader_color_ramp": _shader(
+        "ramp", _ramp, differs="the first and last colours continue beyond the stops"
+    ),
+    "shader_clamp": _node("clamp", "input:a", a=("", 0.5), min=("min", 0), max=("max", 1)),
+    "shader_map_range": _node(
+        "map_range",
+        "input:a",
+        a=("", 0.5),
+        from_min=("fromMin", 0),
+        from_max=("fromMax", 1),
+        to_min=("toMin", 0),
+        to_max=("toMax", 1),
+    ),
+    "shader_mapping": _node(
+        "transform",
+        "input:vector",
+        vector=("", "uv"),
+        offset=("location", 0),
+        scale=("scale", 1),
+        rotation=("rotation", 0),
+    ),
+    "shader_separate_xyz": _shader("separate", _numbers({"vector": "world_position"}), "input:vector"),
+    "shader_combine_xyz": _node("combine"),
+    "shader_checker_texture": _pattern("checker", "color1:b color2:a", a=("color2", 0.2), b=("color1", 0.8)),
+    "shader_noise_texture": _pattern("noise", "", _NOISE, detail=("detail", 2), roughness=("roughness", 0.5)),
+    "shader_voronoi_texture": _pattern("voronoi", "", _NOISE, randomness=("randomness", 1)),
+    "shader_musgrave_texture": _pattern(
+        "musgrave", "", _DRAWN, detail=("detail", 2), dimension=("dimension", 2)
+    ),
+    "shader_wave_texture": _pattern(
+        lambda settings: settings.get("waveType", str, "bands"), "", _DRAWN, distortion=("distortion", 0)
+    ),
+    "shader_brick_texture": _pattern(
+        "brick",
+        "",
+        _DRAWN,
+        a=("", [0.8, 0.3, 0.2]),
+        b=("", [0.6, 0.2, 0.15]),
+        mortar=("", [0.9, 0.9, 0.85]),
+        mortar_size=("mortar_size", 0.02),
+    ),
+    "shader_gradient_texture": _node(
+        lambda settings: f"gradient_{settings.get('gradientType', str, 'linear')}",
+        "",
+        _DRAWN,
+        vector=("", "world_position"),
+    ),
+    "shader_image_texture": _shader(
+        "image", _numbers({}), "uv:vector", "it has no asset, and waits for an Image on its input `image`"
+    ),
+    "shader_fresnel": _node("fresnel", "", "`ior` is a refractive index also on meshes", ior=("ior", 1.45)),
+    "shader_bump_map": _node(
+        "bump", "", "the height is in metres", height=("height", 0), strength=("strength", 1)
+    ),
+    "shader_normal_map": _node(
+        "normal_map",
+        "",
+        "it follows the texture coordinates",
+        color=("color", [0.5, 0.5, 1]),
+        strength=("strength", 1),
+    ),
+    "shader_principled_bsdf": _shader(
+        "material",
+        _material,
+        "base_color:color metallic:metalness emission:emissive emission_strength:emissive_strength"
+        " ao:occlusion",
+        "it has no transmission, and `alpha` also applies to meshes",
+    ),
+    "shader_material_output": _node("value", "surface:a"),
+    "shader_compiler": _node(
+        "value", "shader:a material:out", "it emits no code: connect it to `scene.render`, which compiles it"
+    ),
     # This one is from reflow's pack `gpu`.
     "sdf_marching_cubes": _component(
         "model.sdf_mesh",
@@ -238,9 +396,12 @@ COVERED: Final = {
     ),
     "`model.sdf_mesh`, then `scene.render`": "sdf_material sdf_scene",
     "`model.terrain`, then `scene.render`": "terrain",
-    "the objects of `scene.render` and their materials": (
-        "instance prefab scene_material shader_material_output shader_principled_bsdf"
-    ),
+    "the objects of `scene.render` and their materials": "instance prefab scene_material",
+    "the `occlusion` and `tone_mapping` of `scene.render`": "ssao tone_map",
+    "the `sky` of `scene.render`, which is a gradient and takes no images": "scene_skybox",
+    "the shape `billboard` of `scene.render`, with `shader.image`": "scene_billboard",
+    "`shader.image` with the projection `triplanar`": "triplanar_texture",
+    "the `colors` of a `Mesh`, or `noise` and `mix` of `shader.node`": "vertex_color",
     "the camera, lights and bloom of `scene.render`": (
         "bloom mat4_look_at mat4_perspective scene_camera scene_light_collector shadow_map"
     ),
@@ -250,32 +411,19 @@ COVERED: Final = {
     ),
 }
 
-_SHADER_NODES: Final = (
-    "brick_texture bump_map checker_texture clamp color_mix color_ramp combine_xyz compiler const_color"
-    " const_float fresnel gradient_texture image_texture map_range mapping math musgrave_texture"
-    " noise_texture normal normal_map position separate_xyz texcoord time vertex_color voronoi_texture"
-    " wave_texture"
-)
-
 #: Why the other components have no counterpart.
 MISSING: Final = {
-    "they need a compiler for shader graphs, which pygfx does not have": " ".join(
-        [*(f"shader_{name}" for name in _SHADER_NODES.split()), "sdf_shade_slot sdf_stamp_compose"]
-    ),
+    "they insert WGSL into reflow's ray marcher. None of the libraries has one, and it would take far more"
+    " than 150 lines; give each mesh a material instead": "sdf_shade_slot sdf_stamp_compose",
     "they need the character animation of a game engine: controllers, solvers, masks and automatic weights": (
         "animation_blend_tree animation_event animation_layer character_controller ik_solver root_motion"
         " skin_bind"
     ),
     "they need the entity database and the simulation loop of a game engine": (
-        "behavior_system component layout_sync particle_emitter scene_billboard scene_physics"
-        " scene_skybox scene_weather"
+        "behavior_system component layout_sync particle_emitter scene_physics scene_weather"
     ),
-    "pygfx has no such render pass": "ssao tone_map",
     "they supply glyphs to reflow's GPU renderers; `draw.canvas` draws text, but only in 2D": (
         "glyph_atlas text_sdf"
-    ),
-    "a `Mesh` has no vertex colours; a glTF file can have colours and textures": (
-        "triplanar_texture vertex_color"
     ),
     "trimesh and pygfx cannot read FBX; convert the file to glTF": "fbx_import",
     "none of the libraries has L-systems": "lsystem",

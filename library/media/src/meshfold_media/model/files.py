@@ -24,7 +24,7 @@ def _detect(data: bytes) -> str:
 class Decode(Function):
     """Decodes a glTF (JSON or binary), OBJ or STL file into one mesh. `read_file` provides the bytes.
 
-    The objects of the file are combined at their positions, and duplicate vertices are merged. Materials and
+    The objects of the file are combined at their positions, and duplicate vertices are merged. Colours and
     animations are ignored; `scene.render` loads those. No other file is opened. A damaged file is a failure,
     except that OBJ has no end marker, so a truncated one can go unnoticed.
     """
@@ -55,7 +55,10 @@ class Decode(Function):
 
 
 class Encode(Function):
-    """Encodes a mesh as a binary glTF, OBJ or binary STL file. `write_file` saves the bytes."""
+    """Encodes a mesh as a binary glTF, OBJ or binary STL file. `write_file` saves the bytes.
+
+    STL has no vertex colours. The other formats get them with 8 bits for each component.
+    """
 
     in_ = In(Mesh)
     out = Out(bytes)
@@ -65,7 +68,8 @@ class Encode(Function):
 
     def compute(self, tick: Tick[Any]) -> bytes:
         mesh = tick[self.in_]
-        data: Any = trimesh.Trimesh(mesh.vertices, mesh.faces, process=False).export(
+        colors = mesh.colors if mesh.colors.size else None
+        data: Any = trimesh.Trimesh(mesh.vertices, mesh.faces, vertex_colors=colors, process=False).export(
             file_type=self.config.format
         )
         check_size(len(data))

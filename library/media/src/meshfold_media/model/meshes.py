@@ -31,8 +31,13 @@ class Combine(Function):
         a = tick[self.a]
         b = tick[self.b]
         check_size(sum(mesh.vertices.nbytes + mesh.faces.nbytes for mesh in (a, b)))
+        colors: Any = ()
+        if a.colors.size or b.colors.size:
+            colors = numpy.vstack(
+                [it.colors if it.colors.size else numpy.ones_like(it.vertices) for it in (a, b)]
+            )
         return Mesh.of(
-            numpy.vstack((a.vertices, b.vertices)), numpy.vstack((a.faces, b.faces + len(a.vertices)))
+            numpy.vstack((a.vertices, b.vertices)), numpy.vstack((a.faces, b.faces + len(a.vertices))), colors
         )
 
 

@@ -17,8 +17,12 @@ from meshfold.core.errors import WiringError
 from meshfold.library import Image
 from meshfold_media.bases import Function
 from meshfold_media.records import Mesh, SceneState
+from meshfold_media.scene.materials import Materials
+from meshfold_media.scene.passes import OcclusionPass, ToneMappingPass
 from meshfold_media.scene.scene_graph import SceneGraph
 from meshfold_media.scene.settings import Camera, Light, SceneSettings
+from meshfold_media.scene.sky import sky_texture
+from meshfold_media.shader.expression import Shader
 
 _DEFAULT_LIGHTS: Final = (Light("ambient", intensity=0.8), Light("directional", shadows=True))
 _LIGHTS: Final = {
@@ -32,7 +36,7 @@ _PYGFX_LOCK: Final = threading.Lock()
 
 
 class Render(Function):
-    """Renders a 3D scene to an RGBA image, for each `SceneState` and each new input mesh.
+    """Renders a 3D scene to an RGBA image, for each `SceneState` and each new input mesh or material.
 
     It needs no display. Without a graphics card, it needs a software Vulkan driver, such as that in Debian's
     `mesa-vulkan-drivers`. Lengths are in metres, y is up, and colours are `#rrggbb`.
@@ -41,9 +45,12 @@ class Render(Function):
 
     - `shape`: a `box`, `sphere`, `cylinder` or `cone` that fills the unit cube, or `input` for the latest
       mesh on an input with the object's name. Its material has `color`, `emissive`, `metalness` and
-      `roughness`.
+      `roughness`. The vertex colours of a mesh multiply `color`. A `billboard` is a unit square that always
+      faces the camera and has no shadows, for example for a label.
     - `file`: instead of a shape, a self-contained glTF file within `Effects.files`, with its materials,
       skins, morph targets and animation clips.
+    - `material`: the name of an input that takes the result of `shader.material`, or any other `Shader` as
+      the colour. It replaces the materials of the shape or file. No frame is rendered before it arrives.
     - `size` and `offset` scale and move the shape or file, but not the object's children.
     - `parent`, `position` and `rotation` place the object. The rotation is in radians around x, y and z.
     - `axis` is what `SceneState.joints` turns it around, by default z.
@@ -53,7 +60,18 @@ class Render(Function):
 
     Each of the `lights` has a `kind` (`ambient`, `directional`, `point` or `spot`), a `color`, an
     `intensity`, a `position` from which it points at the origin, and `shadows`. By default there is ambient
-    light and a sun. `bloom` is the strength of the glow around bright pixels.
+    light and a sun.
+
+    A `sky` has the colours `zenith`, `horizon` and `ground`. It replaces the `background`, lights the
+    objects, and is reflected by them.
+
+    These effects are applied in order:
+
+    - `occlusion` darkens corners by `strength` (1) times the share of the space within `radius` (0.2) above
+      the surface that visible objects fill. This is screen-space ambient occlusion (Mittring, 2007).
+    - `bloom` is the strength of the glow around bright pixels.
+    - `exposure` multiplies the light, and `tone_mapping` fits it into the range of the image: `clip`,
+      `reinhard` (Reinhard et al., 2002), `aces` (Narkowicz, 2016), or `exponential`, which is 1 - exp(-x).
     """
 
     wait = "latest"
@@ -64,11 +82,15 @@ class Render(Function):
     example: ClassVar[dict[str, Any]] = {"objects": {"crate": {"shape": "box", "color": "#d08030"}}}
 
     @property
-    def _mesh_inputs(self) -> list[str]:
-        return [name for name, item in self.config.objects.items() if item.shape == "input"]
+    def _inputs(self) -> dict[str, In[Any]]:
+        objects = self.config.objects
+        return {
+            **{name: In(Mesh) for name, item in objects.items() if item.shape == "input"},
+            **{item.material: In(Shader) for item in objects.values() if item.material},
+        }
 
     def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
-        return {**super().ports(), **{name: In(Mesh) for name in self._mesh_inputs}}
+        return {**super().ports(), **self._inputs}
 
     def check_effects(self) -> None:
         for item in self.config.objects.values():
@@ -77,32 +99,35 @@ class Render(Function):
 
     def start(self, tick: Tick[Any]) -> None:
         config = self.config
-        #: the id of the event whose mesh each input object has
-        self._mesh_events: dict[str, object] = {}
+        #: the id of the event that the scene has from each input
+        self._applied: dict[str, object] = {}
         with _PYGFX_LOCK:
             self._graph = SceneGraph(config.objects, (self.effects or Effects()).read_config)
             self._lights = [
                 _light(light) for light in (_DEFAULT_LIGHTS if config.lights is None else config.lights)
             ]
-            scene = pygfx.Scene().add(
-                pygfx.Background.from_color(config.background), self._graph.root, *self._lights
-            )
+            self._materials = Materials(config.objects, self._graph.bodies)
+            scene = _empty_scene(config).add(self._graph.root, *self._lights)
             view = config.camera or Camera()
             camera = _camera(view, config.width / config.height)
             self._graph.nodes.get(view.parent or "", scene).add(camera)
             self._canvas = RenderCanvas(size=(config.width, config.height))
-            self._renderer = _renderer(self._canvas, config.bloom)
+            self._renderer = _renderer(self._canvas, config, camera)
             self._scene = scene
             self._camera = camera
 
     def compute(self, tick: Tick[Any]) -> Image:
         with _PYGFX_LOCK:
-            for name in self._mesh_inputs:
+            for name in self._inputs:
                 event = tick.event(name)
-                if self._mesh_events.get(name) != event.id:
-                    self._graph.set_mesh(name, event.value)
-                    self._mesh_events[name] = event.id
-            self._graph.pose(tick[self.in_])
+                if self._applied.get(name) != event.id:
+                    load = self._graph.set_mesh if name in self.config.objects else self._materials.load
+                    load(name, event.value)
+                    self._applied[name] = event.id
+            state = tick[self.in_]
+            self._graph.pose(state)
+            self._graph.face(self._camera)
+            self._materials.apply(state.colors, state.time)
             self._fit_shadows()
             # Not as the canvas's draw function, whose exceptions would only be logged.
             self._renderer.render(self._scene, self._camera)
@@ -120,7 +145,15 @@ class Render(Function):
                 light.shadow.bias = 0.003
 
 
-def _renderer(canvas: Any, bloom: float) -> Any:
+def _empty_scene(config: SceneSettings) -> Any:
+    scene = pygfx.Scene()
+    if config.sky is None:
+        return scene.add(pygfx.Background.from_color(config.background))
+    scene.environment = texture = sky_texture(config.sky)
+    return scene.add(pygfx.Background(None, pygfx.BackgroundSkyboxMaterial(map=texture)))
+
+
+def _renderer(canvas: Any, config: SceneSettings, camera: Any) -> Any:
     try:
         renderer = pygfx.WgpuRenderer(canvas, pixel_ratio=1)
     except RuntimeError as error:
@@ -129,8 +162,17 @@ def _renderer(canvas: Any, bloom: float) -> Any:
             fix="install a Vulkan driver, such as mesa-vulkan-drivers",
             item="scene.render",
         ) from None
-    if bloom:
-        renderer.effect_passes = [PhysicalBasedBloomPass(bloom_strength=bloom), *renderer.effect_passes]
+    passes: list[Any] = []
+    if config.occlusion:
+        passes.append(OcclusionPass(config.occlusion, camera))
+    if config.bloom:
+        passes.append(PhysicalBasedBloomPass(bloom_strength=config.bloom))
+    if (config.tone_mapping, config.exposure) != ("clip", 1):
+        passes.append(ToneMappingPass(config.tone_mapping, config.exposure))
+        # The 8-bit targets of pygfx would clip the light first, and it has no option for their format.
+        for target in ("color", "altcolor"):
+            renderer._blender.texture_info[target]["format"] = "rgba16float"
+    renderer.effect_passes = [*passes, *renderer.effect_passes]
     return renderer
 
 

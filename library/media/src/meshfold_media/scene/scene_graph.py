@@ -17,13 +17,25 @@ from meshfold_media.gltf import check_gltf
 from meshfold_media.records import Mesh, SceneState
 from meshfold_media.scene.settings import SceneObject
 
-#: Each fills the unit cube. The axis of the round ones is z.
+#: Each fills the unit cube. The axis of the cylinder and the cone is z.
 _GEOMETRIES: Final[dict[str, Callable[[], Any]]] = {
     "box": pygfx.box_geometry,
     "sphere": lambda: pygfx.sphere_geometry(0.5),
     "cylinder": lambda: pygfx.cylinder_geometry(0.5, 0.5, 1, radial_segments=48),
     "cone": lambda: pygfx.cone_geometry(0.5, 1, radial_segments=48),
 }
+
+
+def _turn_images_upright(shape: str, geometry: Any) -> None:
+    """Let the texture coordinates of a shape's sides start at the top left, as in glTF."""
+    x, y, z = geometry.positions.data.T
+    normal_x, normal_y, normal_z = geometry.normals.data.T
+    uv = geometry.texcoords.data
+    if shape == "box":
+        uv[:, 0] = 0.5 + x * (normal_z + abs(normal_y)) - z * normal_x
+        uv[:, 1] = 0.5 + numpy.where(abs(normal_y) > 0.5, z * normal_y, -y)
+    else:
+        uv[:, 1] = 1 - uv[:, 1]
 
 
 def _find(items: Mapping[str, Any], name: str, kind: str) -> Any:
@@ -54,6 +66,8 @@ class SceneGraph:
     def __init__(self, objects: Mapping[str, SceneObject], read: Callable[[str], bytes]) -> None:
         self.root = pygfx.Group()
         self.nodes: dict[str, Any] = {name: pygfx.Group() for name in objects}
+        #: for each object, the child that has its shape or file
+        self.bodies: dict[str, Any] = {}
         self._objects = objects
         self._shapes: dict[str, Any] = {}
         self._clips: dict[str, Any] = {}
@@ -63,7 +77,7 @@ class SceneGraph:
             node.local.euler = item.rotation
             self.nodes.get(item.parent or "", self.root).add(node)
             # The size and the offset do not apply to the children.
-            body = pygfx.Group()
+            body = self.bodies[name] = pygfx.Group()
             body.local.position = item.offset
             body.local.scale = item.size
             node.add(body)
@@ -81,6 +95,9 @@ class SceneGraph:
         ]
         for mesh in meshes:
             mesh.cast_shadow = mesh.receive_shadow = True
+        self._billboards = [name for name, item in objects.items() if item.shape == "billboard"]
+        for name in self._billboards:
+            self._shapes[name].cast_shadow = self._shapes[name].receive_shadow = False
 
     def _model(self, name: str, gltf: Any) -> Any:
         model = gltf.scene or gltf.scenes[0]
@@ -97,16 +114,28 @@ class SceneGraph:
         mesh = self._shapes[name] = pygfx.Mesh(None, material)
         if item.shape in _GEOMETRIES:
             mesh.geometry = _GEOMETRIES[item.shape]()
-            mesh.local.euler_x = -math.pi / 2
+            if item.shape in ("cylinder", "cone"):
+                mesh.local.euler_x = -math.pi / 2
+            _turn_images_upright(item.shape, mesh.geometry)
+        elif item.shape == "billboard":
+            mesh.geometry = pygfx.plane_geometry()
         else:
             material.flat_shading = True
         return mesh
 
     def set_mesh(self, name: str, mesh: Mesh) -> None:
         """Replace the geometry of an object whose shape is `input`."""
+        # pygfx would not notice colours that only a later mesh has.
+        colors = mesh.colors.copy() if mesh.colors.size else numpy.ones_like(mesh.vertices)
         self._shapes[name].geometry = pygfx.Geometry(
-            positions=mesh.vertices.copy(), indices=mesh.faces.copy()
+            positions=mesh.vertices.copy(), indices=mesh.faces.copy(), colors=colors
         )
+
+    def face(self, camera: Any) -> None:
+        """Turn the billboards of the posed scene parallel to the image of a camera."""
+        for name in self._billboards:
+            to_object = pylinalg.quat_inv(self.nodes[name].world.rotation)
+            self.bodies[name].local.rotation = pylinalg.quat_mul(to_object, camera.world.rotation)
 
     def pose(self, state: SceneState) -> None:
         """Return to the rest pose, and apply a state.

@@ -8,9 +8,11 @@ import msgspec
 
 from meshfold_media.parameters import Color, Extent, NonNegative, Pixels, Positive, Ratio, Settings, Vector
 
+Name: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z]\w{0,47}$")]
+
 
 class SceneObject(Settings, frozen=True):
-    shape: Literal["box", "sphere", "cylinder", "cone", "input"] | None = None
+    shape: Literal["box", "sphere", "cylinder", "cone", "billboard", "input"] | None = None
     file: str | None = None
     size: Extent = (1.0, 1.0, 1.0)
     offset: Vector = (0.0, 0.0, 0.0)
@@ -22,10 +24,13 @@ class SceneObject(Settings, frozen=True):
     emissive: Color = "#000000"
     metalness: Ratio = 0.0
     roughness: Ratio = 0.6
+    material: Name | None = None
 
     def __post_init__(self) -> None:
         if self.shape and self.file:
             raise ValueError("an object can have a shape or a file, but not both")
+        if self.material and not (self.shape or self.file):
+            raise ValueError("an object with a material needs a shape or a file")
         if not any(self.axis):
             raise ValueError("the axis must not be zero")
 
@@ -50,7 +55,17 @@ class Light(Settings, frozen=True):
     shadows: bool = False
 
 
-Name: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z]\w{0,47}$")]
+class Sky(Settings, frozen=True):
+    zenith: Color = "#3c78c8"
+    horizon: Color = "#d0e0f0"
+    ground: Color = "#585450"
+
+
+class Occlusion(Settings, frozen=True):
+    radius: Positive = 0.2
+    strength: NonNegative = 1.0
+
+
 Objects: TypeAlias = Annotated[dict[Name, SceneObject], msgspec.Meta(max_length=1024)]
 Lights: TypeAlias = Annotated[tuple[Light, ...], msgspec.Meta(max_length=8)]
 
@@ -62,9 +77,18 @@ class SceneSettings(Settings, frozen=True):
     width: Pixels = 640
     height: Pixels = 480
     background: Color = "#202428"
+    sky: Sky | None = None
+    occlusion: Occlusion | None = None
     bloom: Ratio = 0.0
+    exposure: Positive = 1.0
+    tone_mapping: Literal["clip", "reinhard", "aces", "exponential"] = "clip"
 
     def __post_init__(self) -> None:
+        if self.sky and self.camera and self.camera.extent:
+            raise ValueError("an orthographic camera cannot show a sky; use `background`")
+        for item in self.objects.values():
+            if item.material in ("in", "out") or item.material in self.objects:
+                raise ValueError(f"the material {item.material!r} has the name of a port or an object")
         if {"in", "out"} & self.objects.keys():
             raise ValueError("an object cannot be named `in` or `out`")
         for first in (*(item.parent for item in self.objects.values()), (self.camera or Camera()).parent):

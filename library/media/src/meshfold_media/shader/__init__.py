@@ -1,0 +1,1 @@
+"""The `shader` family: materials as networks of nodes, which compile to WGSL."""
