@@ -1,4 +1,4 @@
-"""A digital twin: the joint angles on a route move a model of a robot arm, and the console shows it."""
+"""A digital twin: a robot arm follows a target by inverse kinematics, and the console shows its model."""
 
 import asyncio
 import math
@@ -8,7 +8,7 @@ import meshfold as mf
 from meshfold.library import Image
 from meshfold_media import SceneState
 
-joints = mf.route("robot/arm/joints", dict[str, float])
+poses = mf.route("robot/arm/pose", SceneState)
 frames = mf.route("twin/arm/frames", Image)
 
 ORANGE = "#f07818"
@@ -58,39 +58,40 @@ ARM = {
         "size": [0.09, 0.12, 0.09],
         "color": "#2060e0",
     },
+    "tip": {"parent": "tool", "position": [0, 0.09, 0]},
+    "target": {"shape": "sphere", "size": [0.06] * 3, "color": "#20c040"},
     "shoulder_motor": motor("shoulder", 0.22),
     "elbow_motor": motor("elbow", 0.18),
     "wrist_motor": motor("wrist", 0.13),
 }
+LIMITS = {"base": [-1.5, 1.5], "shoulder": [-1.2, 0.6], "elbow": [-2.4, -0.2], "wrist": [-1.5, -0.5]}
 CAMERA = {"position": [1.2, 1.3, 2.0], "target": [0.1, 0.4, 0], "fov": 38}
 
 
 async def robot(node: mf.Node) -> None:
-    """Publish the angles of a simulated arm, in radians."""
-    while True:
-        phase = time.monotonic() / 2
-        reach = 0.3 * math.cos(phase)
-        await node.publish(
-            joints,
-            {
-                "base": 0.4 + 0.6 * math.sin(phase),
-                "shoulder": reach - 0.3,
-                "elbow": -1.3 - reach,
-                "wrist": -1.0,
-            },
-        )
-        await asyncio.sleep(0.2)
+    """Publish a target that moves in a circle, with the joint angles that reach it."""
+    with mf.Network(node.graph, "control") as net:
+        net.add("solve", mf.template("scene.inverse_kinematics", objects=ARM, joints=LIMITS, tip="tip"))
+        await asyncio.to_thread(net.start)
+        node.graph.connect(net.route("solve.out"), poses)
+        node.share(poses)
+        while True:
+            phase = time.monotonic() / 2
+            target = (0.65 + 0.2 * math.cos(phase), 0.35, 0.2 * math.sin(phase) - 0.2)
+            await asyncio.to_thread(net.publish, "solve.pose", SceneState(positions={"target": target}))
+            await asyncio.to_thread(net.publish, "solve.target", target)
+            await asyncio.sleep(0.2)
 
 
 async def twin(node: mf.Node) -> None:
-    """Render a frame for each set of angles."""
+    """Render a frame for each pose."""
     with mf.Network(node.graph, "view") as net:
         net.add("render", mf.template("scene.render", objects=ARM, camera=CAMERA, width=320, height=240))
         await asyncio.to_thread(net.start)
-        node.graph.pipe(joints).map(lambda angles: SceneState(joints=angles)).into(net.route("render.in"))
+        node.graph.connect(poses, net.route("render.in"))
         node.graph.connect(net.route("render.out"), frames)
         node.share(frames)
-        node.read(joints)
+        node.read(poses)
         await asyncio.Event().wait()
 
 

@@ -91,8 +91,11 @@ async def test_the_twin_follows_the_robot_on_another_node(
             example = tasks.create_task(robot_twin.main())
             tool_columns: list[float] = []
             async for event in hub.stream(robot_twin.frames):
-                red, _, blue, _ = event.value.pixels.astype(int).T
+                red, green, blue, _ = event.value.pixels.astype(int).T
                 tool_columns.append(numpy.nonzero(blue - red > 60)[0].mean())
+                tool = numpy.argwhere(blue - red > 60).mean(axis=0)
+                target = numpy.argwhere(green - numpy.maximum(red, blue) > 40).mean(axis=0)
+                assert math.dist(tool, target) < 25
                 if numpy.ptp(tool_columns) > 20:
                     break
             example.cancel()

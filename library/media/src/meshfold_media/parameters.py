@@ -30,3 +30,10 @@ def check_size(size_bytes: float) -> None:
     """Raise `ValueError` before a result is computed that would not fit in an event."""
     if size_bytes > VALUE_BYTES_MAX:
         raise ValueError(f"the result would have {size_bytes:.0f} bytes, and the limit is {VALUE_BYTES_MAX}")
+
+
+def check_time(seconds: float) -> float:
+    """Return the time of an animation, or raise `ValueError` if it is out of range."""
+    if not 0 <= seconds <= 1e9:
+        raise ValueError(f"the time must be from 0 to 1e9 seconds since the animation began, not {seconds}")
+    return seconds

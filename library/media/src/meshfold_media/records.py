@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec
 import numpy
@@ -57,11 +57,18 @@ class Clip(msgspec.Struct, frozen=True):
     """A position in an animation clip.
 
     :param time: in seconds. The clip loops
-    :param weight: its share when clips are blended. Below a total of 1, the rest pose gets the remainder
+    :param weight: its share among the clips of its layer. Below a total of 1, the lower layers or the rest
+        pose get the remainder
+    :param layer: layers are applied in ascending order
+    :param mask: the bones that it moves, with their descendants, as `OBJECT/NAME`. By default it moves all
+    :param mode: `add` adds its weighted change since its first frame, after the layer has been blended
     """
 
     time: NonNegative
     weight: Ratio = 1.0
+    layer: int = 0
+    mask: tuple[str, ...] = ()
+    mode: Literal["blend", "add"] = "blend"
 
 
 class SceneState(msgspec.Struct, frozen=True):

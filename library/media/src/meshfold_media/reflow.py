@@ -119,6 +119,20 @@ def _noise(settings: Any) -> dict[str, Any]:
     )(settings)
 
 
+def _lsystem(settings: Any) -> dict[str, Any]:
+    rules = (rule.partition("=") for rule in settings.get("rules", str, "F=F+F-F-FF+F+F-F").split(";"))
+    return _numbers(
+        {
+            "axiom": settings.get("axiom", str, "F"),
+            "rules": {symbol.strip(): word.strip() for symbol, equals, word in rules if equals},
+        },
+        iterations=("iterations", 4),
+        angle=("angle", 25.0, math.pi / 180),
+        length=("stepLength", 1.0),
+        radius=("stepLength", 1.0, 0.1),
+    )(settings)
+
+
 _ZERO: Final = (0.0, 0.0, 0.0)
 _ONE: Final = (1.0, 1.0, 1.0)
 _UP: Final = (0.0, 1.0, 0.0)
@@ -168,13 +182,19 @@ IMPORTED: Final[dict[str, dict[str, Any]]] = {
     ),
     **{
         f"{name}_import": _component("model.decode", _numbers({"format": kind}), "file_data:in", _MESH)
-        for name, kind in {"gltf": "gltf", "obj": "obj", "stl": "stl", "mesh": "auto"}.items()
+        for name, kind in {"gltf": "gltf", "obj": "obj", "stl": "stl", "fbx": "fbx", "mesh": "auto"}.items()
     },
     **{
         f"{name}_export": _component("model.encode", _numbers({"format": kind}), differs=_MESH)
         for name, kind in {"gltf": "glb", "obj": "obj", "stl": "stl"}.items()
     },
     "mesh_combine": _component("model.combine", _numbers({}), "mesh_a:a mesh_b:b", _MESH),
+    "lsystem": _component(
+        "model.lsystem",
+        _lsystem,
+        "axiom:trigger output:word points:out",
+        "it emits a Mesh instead of points, also turns in 3D, and takes the axiom only from its settings",
+    ),
     "noise_generator": _component("model.noise", _noise, "_trigger:trigger", _NOISE),
     "image_to_heightmap": _component("model.heights_from_image", _numbers({}), differs="it takes an Image"),
     "heightmap_to_image": _component(
@@ -230,6 +250,18 @@ IMPORTED: Final[dict[str, dict[str, Any]]] = {
 #: What does the work of components whose ports or settings differ too much to import them.
 COVERED: Final = {
     "`draw.canvas`, and `draw.blend` for images as layers": "background canvas_2d font_load",
+    "`model.text`, which makes a mesh of the glyphs, without bevels": "glyph_atlas text_sdf",
+    "`scene.blend_clips`": "animation_blend_tree",
+    "`scene.clip_events`": "animation_event",
+    "the `layer`, `mask` and `mode` of a `Clip`": "animation_layer",
+    "`scene.inverse_kinematics`, for hinges": "ik_solver",
+    "`scene.root_motion`": "root_motion",
+    "`scene.skin`": "skin_bind",
+    "`scene.physics`": "scene_physics",
+    "a driven body of `scene.physics`, and `scene.blend_clips`, without jumps": "character_controller",
+    "`scene.particles`": "particle_emitter",
+    "`scene.particles` with wind, without fog": "scene_weather",
+    "the objects of `scene.render`, and a `map` to their `SceneState`": "behavior_system component",
     "`draw.sprite`": "sprite_animation",
     "`model.noise` with the kind `worley`, without the ids of cells": "voronoi",
     "`model.tube`, with points instead of an SVG path, and one radius": "tube_mesh",
@@ -262,21 +294,12 @@ MISSING: Final = {
     "they need a compiler for shader graphs, which pygfx does not have": " ".join(
         [*(f"shader_{name}" for name in _SHADER_NODES.split()), "sdf_shade_slot sdf_stamp_compose"]
     ),
-    "they need the character animation of a game engine: controllers, solvers, masks and automatic weights": (
-        "animation_blend_tree animation_event animation_layer character_controller ik_solver root_motion"
-        " skin_bind"
+    "it binds entities to the elements of a web page in both directions, which takes a whole UI toolkit": (
+        "layout_sync"
     ),
-    "they need the entity database and the simulation loop of a game engine": (
-        "behavior_system component layout_sync particle_emitter scene_billboard scene_physics"
-        " scene_skybox scene_weather"
-    ),
+    "`scene.render` does not draw them": "scene_billboard scene_skybox",
     "pygfx has no such render pass": "ssao tone_map",
-    "they supply glyphs to reflow's GPU renderers; `draw.canvas` draws text, but only in 2D": (
-        "glyph_atlas text_sdf"
-    ),
     "a `Mesh` has no vertex colours; a glTF file can have colours and textures": (
         "triplanar_texture vertex_color"
     ),
-    "trimesh and pygfx cannot read FBX; convert the file to glTF": "fbx_import",
-    "none of the libraries has L-systems": "lsystem",
 }

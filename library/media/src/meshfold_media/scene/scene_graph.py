@@ -15,6 +15,7 @@ import pylinalg
 from meshfold.core.errors import WiringError
 from meshfold_media.gltf import check_gltf
 from meshfold_media.records import Mesh, SceneState
+from meshfold_media.scene.clips import apply_clips, masked
 from meshfold_media.scene.settings import SceneObject
 
 #: Each fills the unit cube. The axis of the round ones is z.
@@ -56,7 +57,7 @@ class SceneGraph:
         self.nodes: dict[str, Any] = {name: pygfx.Group() for name in objects}
         self._objects = objects
         self._shapes: dict[str, Any] = {}
-        self._clips: dict[str, Any] = {}
+        self.clips: dict[str, Any] = {}
         for name, item in objects.items():
             node = self.nodes[name]
             node.local.position = item.position
@@ -85,7 +86,7 @@ class SceneGraph:
     def _model(self, name: str, gltf: Any) -> Any:
         model = gltf.scene or gltf.scenes[0]
         self.nodes |= {f"{name}/{node.name}": node for node in reversed(list(model.iter())) if node.name}
-        self._clips |= {
+        self.clips |= {
             f"{name}/{clip.name or index}": clip for index, clip in enumerate(gltf.animations or ())
         }
         return model
@@ -114,13 +115,11 @@ class SceneGraph:
         :raises ValueError: if the state names something that the scene does not have
         """
         self._reset()
-        mixer = pygfx.AnimationMixer()
+        clips = []
         for name, clip in state.clips.items():
-            action = mixer.clip_action(_find(self._clips, name, "clip"))
-            action.time = clip.time
-            action.weight = clip.weight
-            action.play()
-        mixer.update(0)
+            roots = [_find(self.nodes, bone, "object") for bone in clip.mask]
+            clips.append((masked(_find(self.clips, name, "clip"), roots), clip))
+        apply_clips(clips)
         for name, position in state.positions.items():
             _find(self.nodes, name, "object").local.position = position
         for name, rotation in state.rotations.items():
