@@ -12,6 +12,7 @@ import pytest
 from library.media.tests.helpers import run, volume_of
 from library.tests.support.workbench import Workbench
 from meshfold.core.errors import WiringError
+from meshfold.core.stores import Keyspace
 from meshfold_media import SceneState
 
 G = 9.81
@@ -113,3 +114,13 @@ def test_particles_follow_the_integral_of_their_forces(drag: float, wind: list[f
 def test_particles_scatter_by_their_region_and_spread() -> None:
     mesh = run("scene.particles", {"time": 0.0}, count=20_000, region=[6, 0, 0], spread=3)
     assert mesh.vertices.var(axis=0)[::2] == pytest.approx([6**2 / 12 + 3**2 / 3, 3**2 / 3], rel=0.05)
+
+
+def test_a_body_keeps_falling_after_a_restart(tmp_path: Path) -> None:
+    scene: dict[str, Any] = {"objects": {"it": {"shape": "box"}}, "bodies": {"it": {}}, "step": "1s"}
+    for t in (1, 2):
+        with (
+            Keyspace(tmp_path / "state") as store,
+            Workbench("scene.physics", network={"store": store}, **scene) as bench,
+        ):
+            assert bench.result(SceneState()).positions["it"] == pytest.approx((0, -G * t**2 / 2, 0))

@@ -102,7 +102,7 @@ def _fill(rings: list[Any]) -> list[Any]:
     """Return the polygons that the rings wind around, by the nonzero rule. The rings may overlap."""
     paths = [shapely.get_coordinates(ring) @ (1, 1j) for ring in rings]
     filled = []
-    for area in shapely.polygonize(shapely.get_parts(shapely.union_all(rings))).geoms:
+    for area in shapely.get_parts(shapely.polygonize(shapely.get_parts(shapely.union_all(rings)))):
         inside = complex(*area.representative_point().coords[0])
         angle = sum(numpy.angle((path[1:] - inside) / (path[:-1] - inside)).sum() for path in paths)
         if abs(angle) > numpy.pi:

@@ -36,7 +36,7 @@ class InverseKinematics(SceneActor):
     is a failure. It does not avoid collisions.
     """
 
-    target = In[Vector](Vector)
+    target = In(tuple[Finite, Finite, Finite])
     pose = In(SceneState)
     out = Out(SceneState)
     optional_inputs = ("pose",)

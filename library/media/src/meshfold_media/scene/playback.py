@@ -11,7 +11,7 @@ import numpy
 
 from meshfold.actors import Actor, In, Out, Tick
 from meshfold_media.bases import Function
-from meshfold_media.parameters import Finite, NonNegative, Seconds, Settings, Vector, check_time
+from meshfold_media.parameters import Finite, NonNegative, Seconds, Settings, check_time
 from meshfold_media.records import Array, Clip, SceneState
 from meshfold_media.scene.scene_actor import ObjectSettings, SceneActor
 
@@ -108,7 +108,7 @@ class RootMotion(SceneActor):
 
     in_ = In(SceneState)
     out = Out(SceneState)
-    moved = Out[Vector](Vector)
+    moved = Out(tuple[float, float, float])
     example: ClassVar[dict[str, Any]] = {"objects": {"hips": {}}, "bone": "hips"}
 
     class Config(ObjectSettings, frozen=True):
