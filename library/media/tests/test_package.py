@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy
 import pytest
+from scipy import ndimage
 
 from actors.tests.reflow_exports import export
 from library.media.example import robot_twin
@@ -91,8 +92,13 @@ async def test_the_twin_follows_the_robot_on_another_node(
             example = tasks.create_task(robot_twin.main())
             tool_columns: list[float] = []
             async for event in hub.stream(robot_twin.frames):
-                red, _, blue, _ = event.value.pixels.astype(int).T
+                red, green, blue, _ = event.value.pixels.astype(int).T
                 tool_columns.append(numpy.nonzero(blue - red > 60)[0].mean())
+                tool = numpy.argwhere(blue - red > 60).mean(axis=0)
+                target = numpy.argwhere(green - numpy.maximum(red, blue) > 40).mean(axis=0)
+                assert math.dist(tool, target) < 25
+                _, orange_stripes = ndimage.label(red - blue > 60)
+                assert orange_stripes >= 6  # three segments without stripes would be three areas
                 if numpy.ptp(tool_columns) > 20:
                     break
             example.cancel()

@@ -78,12 +78,13 @@ def test_vertex_colours_are_interpolated(material: str | None) -> None:
             assert_shows(bench.result(mesh, "part"), expected)
 
 
-def test_vertex_colours_are_combined_and_exported() -> None:
+def test_vertex_colours_are_combined_skinned_and_exported() -> None:
     corners = numpy.eye(3)
     both = run(
         "model.combine", {"a": Mesh.of(corners, [[0, 1, 2]], corners), "b": Mesh.of(-corners, [[0, 1, 2]])}
     )
-    lines = run("model.encode", {"in": both}, format="obj").decode().splitlines()
+    bent = run("scene.skin", {"in": SceneState(), "mesh": both}, objects={"arm": {}}, bones=["arm"])
+    lines = run("model.encode", {"in": bent}, format="obj").decode().splitlines()
     colors = [list(map(float, line.split()[4:])) for line in lines if line.startswith("v ")]
     assert colors == corners.tolist() + [[1, 1, 1]] * 3
     with pytest.raises(ValueError, match="from 0 to 1"):

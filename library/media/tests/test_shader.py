@@ -342,6 +342,13 @@ def test_an_input_returns_to_its_parameter_when_it_is_disconnected() -> None:
         assert bench.result(True, "trigger") == Shader.of(1)
 
 
+def test_a_node_keeps_its_image_over_a_restart(tmp_path: Path) -> None:
+    with Workbench("shader.image", network={"store": tmp_path}) as bench:
+        shader = bench.result(Image(numpy.ones((512, 512, 3), "uint8"), "rgb"), "image")
+    with Workbench("shader.image", network={"store": tmp_path}) as bench:
+        assert bench.values()[-1] == shader
+
+
 def test_shared_nodes_count_once_and_the_size_is_limited() -> None:
     shader = Shader.of(1)
     for _ in range(255):
