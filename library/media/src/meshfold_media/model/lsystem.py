@@ -81,9 +81,11 @@ class LSystem(Source):
             symbol: Rotation.from_rotvec(numpy.multiply(axis, config.angle)).as_matrix()
             for symbol, axis in _AXES.items()
         }
-        position, frame = numpy.zeros(3), numpy.eye(3)
+        position = numpy.zeros(3)
+        frame = numpy.eye(3)
         corners = numpy.asarray(rod.vertices)
-        branches, rods = [], []
+        branches = []
+        rods = []
         for symbol in word:
             if symbol in "FG":
                 rods.append(position + corners @ frame.T)

@@ -59,13 +59,15 @@ class Text(Function):
         if not text.strip() or len(text) > _CHARACTERS_MAX:
             raise ValueError(f"the text must not be blank, or have more than {_CHARACTERS_MAX} characters")
         em = self._font.face.upem
-        solids, size_bytes = [], 0
+        solids = []
+        size_bytes = 0
         for row, line in enumerate(text.splitlines()):
             buffer = uharfbuzz.Buffer()
             buffer.add_str(line or " ")
             buffer.guess_segment_properties()
             uharfbuzz.shape(self._font, buffer)
-            x, y = 0, -row * _LINE_SPACING * em
+            x = 0
+            y = -row * _LINE_SPACING * em
             for glyph, place in zip(buffer.glyph_infos, buffer.glyph_positions, strict=True):
                 if not glyph.codepoint:
                     raise ValueError(f"the font has no {line[glyph.cluster]!r}; set `font` to one that has")

@@ -38,7 +38,8 @@ def apply_clips(clips: Sequence[tuple[Any, Clip]]) -> None:
 
 
 def _add(track: Any, time: float, weight: float) -> None:
-    first, current = track.interpolation(0), track.interpolation(time)
+    first = track.interpolation(0)
+    current = track.interpolation(time)
     transform = track.target.local
     change = weight * (current - first)
     if track.path == "rotation":

@@ -130,7 +130,8 @@ class Physics(SceneActor):
                 raise ValueError(f"the input moves {min(posed)!r}, so that body must be kinematic")
             self._graph.pose(pose)
             tick.emit(self.contacts, self._step(tick.state))
-            positions, rotations = dict(pose.positions), dict(pose.rotations)
+            positions = dict(pose.positions)
+            rotations = dict(pose.rotations)
             for name in moving:
                 positions[name] = tuple(self._data.body(name).xpos.tolist())
                 rotations[name] = tuple(self._data.body(name).xquat[[1, 2, 3, 0]].tolist())
@@ -147,7 +148,8 @@ class Physics(SceneActor):
 
     def _step(self, state: State) -> list[tuple[str, str]]:
         """Advance the state, and return the contacts."""
-        model, data = self._model, self._data
+        model = self._model
+        data = self._data
         end = numpy.reshape([self._pose_of(name) for name in self._names("kinematic")], (-1, 7))
         mujoco.mj_resetData(model, data)
         if state.layout == str(self._motions):
@@ -158,11 +160,13 @@ class Physics(SceneActor):
             begin = end
             for name in self._names("free"):
                 data.joint(name).qvel[:3] = self.config.bodies[name].velocity
-        names, driven = list(self._motions), self._names("driven")
+        names = list(self._motions)
+        driven = self._names("driven")
         contacts = set[tuple[str, str]]()
         for substep in range(1, self._substeps + 1):
             poses = begin + (end - begin) * substep / self._substeps
-            data.mocap_pos, data.mocap_quat = poses[:, :3], poses[:, 3:]
+            data.mocap_pos = poses[:, :3]
+            data.mocap_quat = poses[:, 3:]
             for name in driven:
                 self._accelerate(name, state.speeds.get(name, (0, 0, 0)))
             mujoco.mj_step(model, data)
@@ -172,12 +176,14 @@ class Physics(SceneActor):
         mujoco.mj_kinematics(model, data)
         saved = numpy.empty(mujoco.mj_stateSize(model, _STATE))
         mujoco.mj_getState(model, data, saved, _STATE)
-        state.layout, state.simulation = str(self._motions), saved.tobytes()
+        state.layout = str(self._motions)
+        state.simulation = saved.tobytes()
         return sorted(contacts)
 
     def _accelerate(self, name: str, speeds: Vector) -> None:
         heading = self._data.joint(f"{name}/turn").qpos[0]
-        cos, sin = math.cos(heading), math.sin(heading)
+        cos = math.cos(heading)
+        sin = math.sin(heading)
         x, z, turn = speeds
         for axis, speed in (("x", cos * x + sin * z), ("z", cos * z - sin * x), ("turn", turn)):
             joint = self._data.joint(f"{name}/{axis}")
@@ -201,7 +207,8 @@ def _add_body(spec: Any, name: str, settings: Body, item: SceneObject, pose: Arr
     if settings.motion == "free":
         body.add_freejoint(name=name)
     elif settings.motion == "driven":
-        geom.condim, geom.priority = 1, 1  # no friction, whatever it touches
+        geom.condim = 1
+        geom.priority = 1  # no friction, whatever it touches
         for axis, direction in zip("xyz", numpy.eye(3), strict=True):
             body.add_joint(name=f"{name}/{axis}", type=mujoco.mjtJoint.mjJNT_SLIDE, axis=direction)
         body.add_joint(name=f"{name}/turn", axis=(0, 1, 0))

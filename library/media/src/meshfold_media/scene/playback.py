@@ -84,7 +84,8 @@ class ClipEvents(Actor):
 
     def run(self, tick: Tick[Any]) -> None:
         period = self.config.period
-        before, now = tick.state.time, check_time(tick[self.time])
+        before = tick.state.time
+        now = check_time(tick[self.time])
         if before is None or not 0 <= now - before <= _LOOPS_MAX * (period or math.inf):
             before = math.nextafter(now, -math.inf)
         loops = range(int(before // period), int(now // period) + 2) if period else range(1)
@@ -126,7 +127,8 @@ class RootMotion(SceneActor):
     def run(self, tick: Tick[Any]) -> None:
         pose = tick[self.in_]
         self._graph.pose(pose)
-        moved, total = numpy.zeros(3), 0.0
+        moved = numpy.zeros(3)
+        total = 0.0
         for name, clip in pose.clips.items():
             animation = self._graph.clips[name]
             if clip.layer or clip.mask or clip.mode != "blend" or not animation.duration:
