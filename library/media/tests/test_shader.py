@@ -18,6 +18,7 @@ from library.media.tests.test_scene import FRONT, centre_of, skinned_gltf
 from library.tests.support.workbench import Workbench
 from meshfold.actors import Effects, Network, template
 from meshfold.core.errors import WiringError
+from meshfold.core.stores import Keyspace
 from meshfold.library import Image
 from meshfold_media import Clip, Mesh, SceneState, Shader
 from meshfold_media.shader.expression import Node, apply
@@ -343,9 +344,9 @@ def test_an_input_returns_to_its_parameter_when_it_is_disconnected() -> None:
 
 
 def test_a_node_keeps_its_image_over_a_restart(tmp_path: Path) -> None:
-    with Workbench("shader.image", network={"store": tmp_path}) as bench:
+    with Keyspace(tmp_path / "state") as store, Workbench("shader.image", network={"store": store}) as bench:
         shader = bench.result(Image(numpy.ones((512, 512, 3), "uint8"), "rgb"), "image")
-    with Workbench("shader.image", network={"store": tmp_path}) as bench:
+    with Keyspace(tmp_path / "state") as store, Workbench("shader.image", network={"store": store}) as bench:
         assert bench.values()[-1] == shader
 
 

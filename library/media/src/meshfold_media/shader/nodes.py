@@ -46,7 +46,7 @@ class NodeActor(Actor, ABC):
 
     def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
         self.optional_inputs = ("trigger", *self.values())
-        return {**super().ports(), **{name: In(Shader) for name in self.values()}}
+        return {**{name: In(Shader) for name in self.values()}, **super().ports()}
 
     def start(self, tick: Tick[Any]) -> None:
         self._forget_disconnected(tick.state)
@@ -150,6 +150,7 @@ class Apply(NodeActor):
 class Separate(NodeActor):
     """Splits a vector or a colour into its components. The parameter applies if `vector` is not connected."""
 
+    vector = In(Shader)
     x = Out(Shader)
     y = Out(Shader)
     z = Out(Shader)
@@ -171,6 +172,7 @@ class Ramp(NodeActor):
     and are constant beyond both ends. Two stops with the same number make a sharp edge.
     """
 
+    in_ = In(Shader)
     out = Out(Shader)
 
     class Config(Settings, frozen=True):
@@ -203,6 +205,8 @@ class SampleImage(NodeActor):
     """
 
     image = In(Image)
+    vector = In(Shader)
+    scale = In(Shader)
     out = Out(Shader)
     alpha = Out(Shader)
 
@@ -238,6 +242,15 @@ class Material(NodeActor):
     the refractive index, which determines how much a non-metal reflects.
     """
 
+    color = In(Shader)
+    metalness = In(Shader)
+    roughness = In(Shader)
+    emissive = In(Shader)
+    emissive_strength = In(Shader)
+    normal = In(Shader)
+    occlusion = In(Shader)
+    alpha = In(Shader)
+    ior = In(Shader)
     out = Out(Shader)
 
     class Config(Settings, frozen=True):
