@@ -63,6 +63,12 @@ def test_each_mapped_component_is_imported_with_its_defaults() -> None:
         Network.from_reflow(export({"walk": ("tpl_sprite_animation", {})}, [], {}))
 
 
+@pytest.mark.parametrize("name", ["behavior_system", "component", "glyph_atlas", "text_sdf"])
+def test_the_importer_recommends_no_template_that_does_another_job(name: str) -> None:
+    with pytest.raises(WiringError, match="no equivalent"):
+        Network.from_reflow(export({"part": (f"tpl_{name}", {})}, [], {}))
+
+
 def test_an_imported_voice_chain_gates_the_hum_and_levels_the_speech() -> None:
     samples = run_graph(
         "voice", microphone=Signal(numpy.vstack((tone(50, -55), tone(1000, -4))), RATE)

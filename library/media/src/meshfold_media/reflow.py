@@ -408,18 +408,16 @@ IMPORTED: Final[dict[str, dict[str, Any]]] = {
 #: What does the work of components whose ports or settings differ too much to import them.
 COVERED: Final = {
     "`draw.canvas`, and `draw.blend` for images as layers": "background canvas_2d font_load",
-    "`model.text`, which makes a mesh of the glyphs, without bevels": "glyph_atlas text_sdf",
     "`scene.blend_clips`": "animation_blend_tree",
     "`scene.clip_events`": "animation_event",
     "the `layer`, `mask` and `mode` of a `Clip`": "animation_layer",
     "`scene.inverse_kinematics`, for hinges": "ik_solver",
     "`scene.root_motion`": "root_motion",
     "`scene.skin`": "skin_bind",
-    "`scene.physics`": "scene_physics",
+    "`scene.physics`, without capsules, sensors, damping or restitution": "scene_physics",
     "a driven body of `scene.physics`, and `scene.blend_clips`, without jumps": "character_controller",
     "`scene.particles`": "particle_emitter",
     "`scene.particles` with wind, without fog": "scene_weather",
-    "the objects of `scene.render`, and a `map` to their `SceneState`": "behavior_system component",
     "`draw.sprite`": "sprite_animation",
     "`model.noise` with the kind `worley`, without the ids of cells": "voronoi",
     "`model.tube`, with points instead of an SVG path, and one radius": "tube_mesh",
@@ -450,4 +448,12 @@ MISSING: Final = {
     "it binds entities to the elements of a web page in both directions, which takes a whole UI toolkit": (
         "layout_sync"
     ),
+    "they write any property of any entity at run time, which takes the entity database of a game engine."
+    " The objects of a scene are fixed; compute their poses and colours as a `SceneState` instead": (
+        "behavior_system component"
+    ),
+    "it emits a bitmap of glyphs with their metrics, which no template could use; `draw.canvas` and"
+    " `model.text` read the font themselves": "glyph_atlas",
+    "it emits text as a distance field, which cannot hold outlines here; `model.text` makes a mesh instead,"
+    " which `model.sdf_*` cannot bend or subtract": "text_sdf",
 }
