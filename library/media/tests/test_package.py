@@ -20,6 +20,7 @@ from meshfold.actors import Network, templates
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
 from meshfold.mesh import LocalMesh
+from meshfold_media import Clip, Glyph, SceneState
 from meshfold_media.reflow import IMPORTED
 
 GRAPHS = Path(__file__).with_name("graphs")
@@ -56,6 +57,27 @@ def test_the_example_of_each_template_starts_from_a_file(family: str, tmp_path: 
             loaded.start()
 
 
+def test_the_reference_lists_the_fields_of_the_records() -> None:
+    pages = {info.name: info.description for family in ("model", "scene") for info in templates(family)}
+    for record, name in ((SceneState, "scene.render"), (Clip, "scene.render"), (Glyph, "model.glyph_atlas")):
+        assert [field for field in record.__struct_fields__ if f"`{field}`" not in pages[name]] == []
+
+
+@pytest.mark.parametrize(
+    ("name", "parameters"),
+    [
+        ("shader.node", {"operation": "sin", "values": {"a": "uv\n"}}),
+        ("shader.material", {"color": "uv\n"}),
+        ("draw.canvas", {"background": "#000000\n"}),
+        ("draw.canvas", {"elements": [{"shape": "text", "points": [[0, 0]], "anchor": "la\n"}]}),
+        ("scene.render", {"objects": {"arm\n": {}}}),
+    ],
+)
+def test_a_parameter_with_a_trailing_newline_is_rejected(name: str, parameters: dict[str, Any]) -> None:
+    with pytest.raises(WiringError, match="matching"):
+        run(name, {}, **parameters)
+
+
 def test_each_mapped_component_is_imported_with_its_defaults() -> None:
     with Network.from_reflow(export({name: (f"tpl_{name}", {}) for name in IMPORTED}, [], {})) as net:
         net.start()
@@ -63,7 +85,7 @@ def test_each_mapped_component_is_imported_with_its_defaults() -> None:
         Network.from_reflow(export({"walk": ("tpl_sprite_animation", {})}, [], {}))
 
 
-@pytest.mark.parametrize("name", ["behavior_system", "component", "glyph_atlas", "text_sdf"])
+@pytest.mark.parametrize("name", ["behavior_system", "component"])
 def test_the_importer_recommends_no_template_that_does_another_job(name: str) -> None:
     with pytest.raises(WiringError, match="no equivalent"):
         Network.from_reflow(export({"part": (f"tpl_{name}", {})}, [], {}))

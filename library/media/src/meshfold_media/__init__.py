@@ -4,7 +4,7 @@ Create a template by its name, for example `template("scene.render", ...)`. This
 that the templates exchange, besides `Signal` and `Image` of `meshfold.library`.
 """
 
-from meshfold_media.records import Clip, HeightMap, Mesh, SceneState
+from meshfold_media.records import Clip, Glyph, HeightMap, Mesh, SceneState
 from meshfold_media.shader.expression import Shader
 
-__all__ = ("Clip", "HeightMap", "Mesh", "SceneState", "Shader")
+__all__ = ("Clip", "Glyph", "HeightMap", "Mesh", "SceneState", "Shader")

@@ -6,7 +6,8 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-Color: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^#([0-9a-fA-F]{2}){3,4}$")]
+# In Python, `$` also matches before a final newline. JSON Schema, which gets this pattern, has no `\Z`.
+Color: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^#([0-9a-fA-F]{2}){3,4}$(?!\n)")]
 Finite: TypeAlias = Annotated[float, msgspec.Meta(ge=-1e9, le=1e9)]
 NonNegative: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 Positive: TypeAlias = Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)]

@@ -67,6 +67,27 @@ class HeightMap(msgspec.Struct, frozen=True):
             raise ValueError("a height map needs at least 2 by 2 heights, which must be finite")
 
 
+class Glyph(msgspec.Struct, frozen=True):
+    """Where a character is in the image of `model.glyph_atlas`, and how to place it. All are in pixels.
+
+    :param x: the first column of its rectangle
+    :param y: the first row of its rectangle
+    :param width: of the rectangle, 0 for a space
+    :param height: of the rectangle, 0 for a space
+    :param left: from the pen to the left of the rectangle
+    :param top: from the baseline down to the top of the rectangle, so it is usually negative
+    :param advance: how far the pen moves after it
+    """
+
+    x: int
+    y: int
+    width: int
+    height: int
+    left: int
+    top: int
+    advance: float
+
+
 class Clip(msgspec.Struct, frozen=True):
     """A position in an animation clip.
 

@@ -408,6 +408,10 @@ IMPORTED: Final[dict[str, dict[str, Any]]] = {
 #: What does the work of components whose ports or settings differ too much to import them.
 COVERED: Final = {
     "`draw.canvas`, and `draw.blend` for images as layers": "background canvas_2d font_load",
+    "`model.glyph_atlas`, which reads the font from a file": "glyph_atlas",
+    "`model.sdf_text`, then `model.sdf_transform` to round it, without letter spacing or alignment": (
+        "text_sdf"
+    ),
     "`scene.blend_clips`": "animation_blend_tree",
     "`scene.clip_events`": "animation_event",
     "the `layer`, `mask` and `mode` of a `Clip`": "animation_layer",
@@ -452,8 +456,4 @@ MISSING: Final = {
     " The objects of a scene are fixed; compute their poses and colours as a `SceneState` instead": (
         "behavior_system component"
     ),
-    "it emits a bitmap of glyphs with their metrics, which no template could use; `draw.canvas` and"
-    " `model.text` read the font themselves": "glyph_atlas",
-    "it emits text as a distance field, which cannot hold outlines here; `model.text` makes a mesh instead,"
-    " which `model.sdf_*` cannot bend or subtract": "text_sdf",
 }

@@ -30,7 +30,7 @@ class Element(Settings, frozen=True):
     color: Color = "#ffffff"
     size: Annotated[int, msgspec.Meta(ge=1, le=400)] | None = None
     text: str = ""
-    anchor: Annotated[str, msgspec.Meta(pattern="^[lmr][amsd]$")] = "la"
+    anchor: Annotated[str, msgspec.Meta(pattern=r"^[lmr][amsd]$(?!\n)")] = "la"
     when: str | None = None
     level: str | None = None
 

@@ -15,10 +15,12 @@ from numpy.linalg import norm
 from scipy.spatial.transform import Rotation
 
 from meshfold_media.model.noise import FractalNoise
+from meshfold_media.model.outlines import Outline, signed_distance
 from meshfold_media.parameters import Extent, Finite, NonNegative, Positive, Settings, Vector
 from meshfold_media.records import Array
 
 STEPS_MAX: Final = 64
+OUTLINE_POINTS_MAX: Final = 20_000
 
 Copies: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1_000_000)]
 #: Maps points of shape (n, 3) to distances of shape (n,).
@@ -74,6 +76,23 @@ class Shape(Settings, frozen=True, tag=True):
             case "plane":
                 distance = (points - self.start) @ axis / norm(axis)
         return distance - self.grow
+
+
+class Extrusion(Settings, frozen=True, tag=True):
+    """An outline in the xy plane that extends `depth` metres along z. See the template `model.sdf_text`."""
+
+    outline: Outline
+    depth: Positive
+
+    def __post_init__(self) -> None:
+        if not self.outline:
+            raise ValueError("the outline is empty; use a text that is not blank")
+        if sum(map(len, self.outline)) > OUTLINE_POINTS_MAX:
+            raise ValueError(f"an outline can have at most {OUTLINE_POINTS_MAX} points; use a shorter text")
+
+    def distance(self, points: Array) -> Any:
+        along = numpy.abs(points[:, 2] - self.depth / 2) - self.depth / 2
+        return _outside_of(numpy.column_stack((signed_distance(self.outline, points[:, :2]), along)))
 
 
 class Transform(Settings, frozen=True, tag=True):
@@ -145,7 +164,7 @@ class DistanceField(msgspec.Struct, frozen=True):
     :raises ValueError: if the steps do not result in exactly one solid, or there are too many
     """
 
-    steps: tuple[Shape | Transform | Combination, ...]
+    steps: tuple[Shape | Extrusion | Transform | Combination, ...]
 
     def __post_init__(self) -> None:
         if len(self.steps) > STEPS_MAX:
@@ -156,7 +175,7 @@ class DistanceField(msgspec.Struct, frozen=True):
         """Return the function that evaluates the field."""
         stack: list[Distance] = []
         for step in self.steps:
-            first = len(stack) - (Shape, Transform, Combination).index(type(step))
+            first = len(stack) - {Shape: 0, Extrusion: 0, Transform: 1, Combination: 2}[type(step)]
             if first < 0:
                 raise ValueError("an operation of the distance field has too few operands")
             stack[first:] = [_bind(step.distance, stack[first:])]

@@ -55,6 +55,16 @@ class Render(Function):
     - `parent`, `position` and `rotation` place the object. The rotation is in radians around x, y and z.
     - `axis` is what `SceneState.joints` turns it around, by default z.
 
+    A `SceneState` says how one frame differs from these parameters. Its fields are optional. All but `time`
+    are keyed by the name of an object, or by `OBJECT/NAME` for a node, bone or clip in its file:
+
+    - `joints`: angles in radians around the `axis`.
+    - `positions` in metres, and `rotations` as quaternions (x, y, z, w), both relative to the parent.
+    - `colors`: for objects that are not loaded from a file.
+    - `clips`: the animations to blend, before the other fields apply. A `Clip` has a `time` in seconds, a
+      `weight` (1), a `layer` (0), a `mask` of the bones that it moves (all), and a `mode` (`blend` or `add`).
+    - `time`: in seconds, for animated materials.
+
     The `camera` has a `position`, a `target` and a vertical `fov` in degrees. With `extent`, it is
     orthographic and sees that height. With `parent`, it moves with that object.
 

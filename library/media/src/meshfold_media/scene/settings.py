@@ -8,7 +8,7 @@ import msgspec
 
 from meshfold_media.parameters import Color, Extent, NonNegative, Pixels, Positive, Ratio, Settings, Vector
 
-Name: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z]\w{0,47}$")]
+Name: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z]\w{0,47}$(?!\n)")]
 
 
 class SceneObject(Settings, frozen=True):

@@ -18,7 +18,9 @@ IMAGE_SIDE_MAX: Final = 2048
 # Not `Vector`: msgspec 0.23 crashes on a union of a bounded number and a tuple of fixed length.
 Triple: TypeAlias = Annotated[tuple[Finite, ...], msgspec.Meta(min_length=3, max_length=3)]
 Value: TypeAlias = (
-    Finite | Triple | Annotated[str, msgspec.Meta(pattern=f"^(#[0-9a-fA-F]{{6}}|{'|'.join(ATTRIBUTES)})$")]
+    Finite
+    | Triple
+    | Annotated[str, msgspec.Meta(pattern=rf"^(#[0-9a-fA-F]{{6}}|{'|'.join(ATTRIBUTES)})$(?!\n)")]
 )
 Encoding: TypeAlias = Literal["srgb", "linear"]
 
