@@ -57,6 +57,7 @@ nav:
       - guide/consuming.md
       - guide/pipelines.md
       - guide/windows.md
+      - guide/history.md
       - guide/alarms.md
       - guide/testing.md
       - guide/apps.md

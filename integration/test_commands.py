@@ -237,7 +237,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "consumer unregister",
         "consumer ls",
         "consumer redrive",
-        "consumer reset",
+        "consumer rewind",
         "consumer seek",
         "consumer show",
         "consumer skip",

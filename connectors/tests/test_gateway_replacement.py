@@ -139,7 +139,7 @@ async def test_a_log_that_survives_is_counted_once(
     await mesh.replace("store")
     await store.measure(range(46, 51))
     await mesh.skip("1d")
-    await mesh.command("consumer seek meters --node store --to first --yes")
+    await mesh.command("consumer rewind meters --node store --yes")
     await mesh.advance("20s")
     await store.assert_exact(50)
     if not local:
@@ -221,7 +221,7 @@ async def test_a_rewind_taints_all_totals_between_a_retirement_and_the_new_log(
     await mesh.replace("store", GatewayApp(store.file))
     await store.measure(range(52, 61), "east")
     await run_depot(70)
-    await mesh.command("consumer seek totals --to first --node office --yes")
+    await mesh.command("consumer rewind totals --node office --yes")
     await mesh.advance(10)
     is_tainted = {
         (total.time + 1) // SECOND - store.first_s: "STATE_PARTIAL" in total.taints
@@ -273,7 +273,7 @@ async def test_files_in_the_wrong_order_are_reported(simulated_mesh: SimulatedMe
     await store.measure(range(3))
     await simulated_mesh.advance("15s")
     (warning,) = (await simulated_mesh.status()).warnings
-    assert "has gaps in store/cold/raw" in warning and "--backward" in warning
+    assert "has gaps in store/cold/raw" in warning and "--since" in warning
 
 
 @pytest.mark.soak_variants

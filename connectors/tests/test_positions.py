@@ -176,8 +176,8 @@ class Readers:
         with contextlib.closing(self.node.sink(name, sink, of=DAYS)) as consumer:
             await consumer.ready(WAIT_S)
             assert [await sink.values.get() for _ in STORED] == STORED
-            direction = "--forward" if since == "now" else "--backward"
-            await self._command("consumer", "seek", name, "--to", since, direction, "--yes")
+            action, option = ("seek", "--to") if since == "now" else ("rewind", "--since")
+            await self._command("consumer", action, name, option, since, "--yes")
             while True:
                 yield await sink.values.get()
 

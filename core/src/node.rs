@@ -242,7 +242,7 @@ impl Node {
             ));
         }
         let stages = spec.stages.iter().map(Stage::build);
-        let stages = stages.collect::<Result<Vec<_>, _>>()?;
+        let mut stages = stages.collect::<Result<Vec<_>, _>>()?;
         let known = |place: usize| {
             let unknown = || {
                 BuildError(format!(
@@ -269,6 +269,9 @@ impl Node {
                 return wrong(format!("{} has no output {}", spec.name, side.side));
             };
             sides.push((side.stage, place, known(side.route)?));
+            if let Run::Native(operator) = &mut stages[side.stage].run {
+                operator.connect_side();
+            }
         }
         let boundary = stages
             .iter()

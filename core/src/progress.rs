@@ -94,7 +94,7 @@ pub enum News {
     Unread {
         /// None of those events is earlier, ns. None: all are read.
         since: Option<i64>,
-        /// Whether they have several writers, any of which may write a key.
+        /// Whether every key waits for them, because they have several writers or are out of order.
         is_shared: bool,
     },
     /// The producer was retired at this time. With `ANY_PRODUCER`, all producers of the route were.

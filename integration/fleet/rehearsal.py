@@ -361,16 +361,14 @@ class _Fleet:
 
     async def _wait_for_rewinds(self) -> None:
         """A consumer of the centre accepts the next command only when it has applied the last."""
-        await until_empty(
-            "rewinds", lambda: re.findall("seek_backward|rewinding", self._centre.meshfold("consumer", "ls"))
-        )
+        await until_empty("rewinds", lambda: re.findall("rewind", self._centre.meshfold("consumer", "ls")))
 
     async def _rewind(self, mesh: Centre, consumer: str) -> None:
         """Wait until `status` suggests a rewind of a consumer, and run all that it suggests."""
 
         def follow_status() -> bool:
             findings = "\n".join(_findings(mesh))
-            commands = sorted(set(re.findall(r"`meshfold (consumer seek [^`]+)`", findings)))
+            commands = sorted(set(re.findall(r"`meshfold (consumer rewind [^`]+)`", findings)))
             if not any(command.split()[2] == consumer for command in commands):
                 return False
             log(findings)

@@ -19,6 +19,24 @@ pub(crate) fn batch_times(py: Python<'_>, meta: &[u8]) -> PyResult<(i64, i64, i6
     Ok((first.unwrap_or(last), last, min, max))
 }
 
+/// Return the lowest and the highest of the event times from `since_ns` on, and whether they ascend. None without any.
+#[pyfunction]
+pub(crate) fn batch_order(
+    py: Python<'_>,
+    meta: &[u8],
+    since_ns: i64,
+) -> PyResult<Option<(i64, i64, bool)>> {
+    let (mut min, mut max, mut is_sorted) = (i64::MAX, i64::MIN, true);
+    scan::each(meta, |row| {
+        if row.time >= since_ns {
+            is_sorted &= row.time >= max;
+            (min, max) = (min.min(row.time), max.max(row.time));
+        }
+    })
+    .map_err(|_| invalid(py))?;
+    Ok((min <= max).then_some((min, max, is_sorted)))
+}
+
 /// Return the distinct full keys in order of appearance, and the index of the last event of each.
 #[pyfunction]
 pub(crate) fn batch_keys<'a>(

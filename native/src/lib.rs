@@ -75,7 +75,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};
     #[pymodule_export]
-    use crate::batch_scan::{batch_keys, batch_times, filter_batch, sampled_in_batch};
+    use crate::batch_scan::{batch_keys, batch_order, batch_times, filter_batch, sampled_in_batch};
     #[pymodule_export]
     use crate::buffer::{PayloadDraft, PayloadView};
     #[pymodule_export]

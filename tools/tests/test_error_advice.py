@@ -197,7 +197,7 @@ def test_every_name_in_a_message_exists() -> None:
 @pytest.mark.parametrize(
     ("wrong", "right"),
     [
-        ("run `meshfold consumer rewind {name}`", "run `meshfold consumer seek {name}`"),
+        ("run `meshfold consumer replay {name}`", "run `meshfold consumer seek {name}`"),
         ("start it: meshfold node run --yes", "start it: meshfold node run --dir {folder}"),
         ("meshfold voter promote NAME", "meshfold voter add NAME"),
         ("pass --no-such-option", "pass --key-file"),

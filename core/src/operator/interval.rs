@@ -464,6 +464,10 @@ impl Operator for Interval {
         }
     }
 
+    fn connect_side(&mut self) {
+        self.watermarks.clock.has_late_route = true;
+    }
+
     fn sides(&self) -> &'static [&'static str] {
         &["late_left", "late_right"]
     }

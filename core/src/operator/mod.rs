@@ -120,6 +120,9 @@ pub trait Operator: Send {
         &["in"]
     }
 
+    /// Called before the first item if one of its additional outputs has a route.
+    fn connect_side(&mut self) {}
+
     /// Names of the additional outputs, such as `late`.
     fn sides(&self) -> &'static [&'static str] {
         &[]

@@ -243,6 +243,19 @@ impl Watermarks {
                 arrival.watermark = arrival.watermark.min(self.watermark_of(number));
             }
         }
+        if time <= arrival.watermark
+            && self.clock.waits_for_unread
+            && !self.clock.has_late_route
+            && let Some(unread) = self.unread_of(port, item.origin.id.route)
+        {
+            // In a replay, the results have waited for this item, although its origin had passed it.
+            let waits_for = |number| {
+                (self.keys.get(key)).is_some_and(|entry| entry.state.writers.contains(&number))
+            };
+            if is_shared || waits_for(unread) || waits_for(port as u64) {
+                arrival.watermark = arrival.watermark.min(self.watermark_of(unread));
+            }
+        }
         if is_shared {
             arrival.floor = self.add_writer(key, port as u64, out);
             arrival.watermark = arrival.watermark.max(self.state.inputs[port].watermark);

@@ -334,7 +334,7 @@ async def test_a_command_sends_a_setpoint_to_the_address_of_its_binding(
 
 
 @pytest.mark.parametrize(
-    ("command", "rows"), [("seek table --to now", [1, 3]), ("seek table --to first", [1, 1, 2, 3])]
+    ("command", "rows"), [("seek table --to now", [1, 3]), ("rewind table", [1, 1, 2, 3])]
 )
 async def test_a_command_holds_if_a_sink_restarts_before_its_next_write(
     simulated_mesh: SimulatedMesh, command: str, rows: list[float]
@@ -392,7 +392,7 @@ async def test_a_sink_that_is_killed_after_a_replay_does_not_repeat_it(simulated
     await gateway.publish(NUMBERS, 1.0)
     await until(lambda: table.rows)
     await simulated_mesh.advance("5s")
-    await simulated_mesh.command("consumer seek table --to first --yes")
+    await simulated_mesh.command("consumer rewind table --yes")
     await until(lambda: table.rows == [1, 1])
     simulated_mesh.kill("writer")
     await simulated_mesh.start(("writer", app))

@@ -114,7 +114,7 @@ class Chain:
 
     async def rewind(self, to: str = "first", *, ends: bool = True) -> str:
         self.limit = 100
-        result = await self.mesh.command(f"consumer seek minutes --backward --to {to} --yes")
+        result = await self.mesh.command(f"consumer rewind minutes --since {to} --yes")
         await (self.settle() if ends else self.mesh.advance(8))
         return result.out
 
@@ -139,7 +139,7 @@ async def test_one_command_corrects_the_chain(simulated_mesh: SimulatedMesh, opt
     assert await chain.values(TOTALS) == [7, 13, 16]
     before = await chain.panel.history(MINUTES)
 
-    preview = (await mesh.command("consumer seek minutes --to first", check=False)).err
+    preview = (await mesh.command("consumer rewind minutes", check=False)).err
     assert (
         preview.index("hours")
         < preview.index("totals")
@@ -189,7 +189,7 @@ async def test_a_rewind_of_its_own_keeps_waiting_for_the_one_upstream(simulated_
     await chain.fill(*READINGS)
     await mesh.stop("w1")
     await chain.rewind(ends=False)
-    seek = "consumer seek hours --to first --yes"
+    seek = "consumer rewind hours --yes"
     assert "rewind upstream" in (await mesh.command(seek)).out
     assert "rewind upstream" in (await mesh.command(seek, check=False)).err
     await mesh.restart("w1")
@@ -242,7 +242,7 @@ async def test_no_writer_supersedes_the_results_of_another_or_its_own_without_a_
             await other.admin.query(CONSUMER_REGISTER, query)
     assert await chain.values(MINUTES) == [5, 5]
     chain.limit = 100
-    await mesh.command("consumer seek minutes --node other --to first --yes")
+    await mesh.command("consumer rewind minutes --node other --yes")
     await chain.settle()
     assert sorted(await chain.values(MINUTES)) == [5, 9]
 
@@ -259,7 +259,7 @@ async def test_it_supersedes_the_results_of_its_earlier_tasks(
     chain = Chain(simulated_mesh)
     await chain.start(**before)
     await chain.fill(*READINGS)
-    await simulated_mesh.restart("w1", chain.minutes(reset_state=True, **after))
+    await simulated_mesh.restart("w1", chain.minutes(**after))
     await simulated_mesh.advance(10)
     await chain.rewind((START + timedelta(minutes=75)).isoformat())
     assert await chain.values(TOTALS) == [7, 17, 20]
@@ -295,10 +295,10 @@ async def test_the_command_names_what_expiry_keeps_it_from_correcting(simulated_
     await mesh.advance(5)
     await mesh.skip("3h")
     await mesh.advance(70)
-    preview = (await mesh.command("consumer seek minutes --to first", check=False)).err
+    preview = (await mesh.command("consumer rewind minutes", check=False)).err
     assert "hours on w2 is rewound afterwards; it keeps the results of its expired input" in preview
     assert "totals on w2 cannot be corrected: it would forget the expired rows" in preview
-    preview = (await mesh.command("consumer seek totals --to first", check=False)).err
+    preview = (await mesh.command("consumer rewind totals", check=False)).err
     assert "it forgets the expired rows of its table" in preview
 
 
@@ -312,7 +312,7 @@ async def test_the_command_warns_that_a_refill_has_reordered_a_join(simulated_me
         node.pipe(litres).lookup_join(prices, max).into(TOTALS, name="totals")
 
     async def warns(name: str) -> bool:
-        result = await mesh.command(f"consumer seek {name} --to first", check=False)
+        result = await mesh.command(f"consumer rewind {name}", check=False)
         return "are tainted ORDER_POSSIBLY_OUT_OF_ORDER" in result.err
 
     truck, _ = await mesh.start("w3", ("w2", app(declare)))
@@ -358,16 +358,14 @@ async def test_a_redriven_event_behind_a_final_result_names_the_command_that_cor
 
     chain = Chain(mesh)
     await chain.start()
-    await mesh.restart(
-        "w1", app(lambda node: node.pipe(FUEL).map(check).into(MINUTES, name="minutes", reset_state=True))
-    )
+    await mesh.restart("w1", app(lambda node: node.pipe(FUEL).map(check).into(MINUTES, name="minutes")))
     await chain.fill(*READINGS)
     broken.clear()
-    assert "meshfold consumer seek minutes" in (await mesh.command("consumer redrive minutes")).out
+    assert "meshfold consumer rewind minutes" in (await mesh.command("consumer redrive minutes")).out
     await mesh.advance(8)
     warning = (await mesh.command("status", check=False)).out
     assert "events dropped as late" in warning
-    assert "meshfold consumer seek" in warning
+    assert "meshfold consumer rewind" in warning
     hours = await chain.panel.history(HOURS)
     assert [event.value for event in hours if not event.provisional] == [9, 10, 3]
     assert "late" in {gap.reason for gap in hours.gaps}

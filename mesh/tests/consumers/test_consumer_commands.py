@@ -43,11 +43,8 @@ async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_s
     await mesh.stop("worker")
     await job.store(3, 4, 5)
     assert not (await job.command("seek --to now --yes")).json["done"]
-    assert await job.listed() == IDLE | {"running": False, "lag": 3, "pending": "seek_forward"}
-    assert (
-        "has not applied the command seek_forward"
-        in (await job.command("seek --to now --yes", check=False)).err
-    )
+    assert await job.listed() == IDLE | {"running": False, "lag": 3, "pending": "seek"}
+    assert "has not applied the command seek" in (await job.command("seek --to now --yes", check=False)).err
 
     await job.store(6)
     await mesh.restart("worker")
@@ -62,9 +59,7 @@ async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_s
 
 @pytest.mark.soak_variants
 @each_of(KINDS[:-1])
-async def test_a_backward_seek_reads_again_but_never_skips_and_a_reset_begins_at_since(
-    simulated_mesh: SimulatedMesh, kind: str
-) -> None:
+async def test_a_rewind_reads_again_but_never_skips(simulated_mesh: SimulatedMesh, kind: str) -> None:
     mesh = simulated_mesh
     mesh.allow_failures("no price")
     job = await Job.create(mesh, kind)
@@ -76,17 +71,14 @@ async def test_a_backward_seek_reads_again_but_never_skips_and_a_reset_begins_at
     await job.store(2, 3)
     await job.has_done(2)
     job.error = lambda number: None
-    assert (await job.command("seek --to first --yes")).json["done"]
+    assert (await job.command("rewind --yes")).json["done"]
     await job.has_done(1, 2, 3)
     assert await job.listed() == IDLE
-    assert (await job.command("reset --yes")).json["done"]
-    await job.has_done(2, 3)
 
     await mesh.stop("worker")
     await job.store(4)
-    for unclear in (f"--to {datetime.now(UTC).isoformat()}", "--to now --backward", "--to first --forward"):
-        assert "exactly one direction" in (await job.command(f"seek --yes {unclear}", check=False)).err
-    await job.command(f"seek --backward --yes --to {datetime.now(UTC).isoformat()}")
+    assert "only skips forward" in (await job.command("seek --yes --to=first", check=False)).err
+    await job.command(f"rewind --yes --since {datetime.now(UTC).isoformat()}")
     await mesh.restart("worker")
     await job.has_done(4)
 
@@ -114,7 +106,7 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(
 @pytest.mark.parametrize(
     ("kind", "line", "advice"),
     [
-        ("queue+failover", "seek --to first --yes", "queue purge"),
+        ("queue+failover", "rewind --yes", "queue purge"),
         ("queue+failover", "skip --event {}", "queue cancel"),
         ("map", "skip --event {}", "dead letter after its retries"),
     ],
@@ -136,8 +128,8 @@ async def test_consumers_with_one_name_on_several_disks_need_their_node(
     await job.start("other")
     await job.store(1)
     await job.has_done(1, 1)
-    assert "--node with one of other, worker" in (await job.command("seek --to first --yes", check=False)).err
-    await job.command("seek --to first --yes --node other")
+    assert "--node with one of other, worker" in (await job.command("rewind --yes", check=False)).err
+    await job.command("rewind --yes --node other")
     await job.has_done(1)
 
 
@@ -161,7 +153,7 @@ async def test_a_reader_of_the_route_sees_the_numbers_but_no_dead_letter_and_cha
         reader.admin.query(CONSUMER_LETTERS, ChangeDeadLetters(*task, "1", "discard"), node="worker"),
         reader.admin.query(
             CONSUMER_COMMAND,
-            SubmitCommand(ConsumerName("job", "" if job.failover else "worker"), "1", "reset"),
+            SubmitCommand(ConsumerName("job", "" if job.failover else "worker"), "1", "seek_backward"),
         ),
     ):
         with pytest.raises(GrantDenied):

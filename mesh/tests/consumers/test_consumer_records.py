@@ -43,7 +43,7 @@ async def test_the_commands_of_announced_tasks_count_towards_the_quota(
     await plant.workers(failover_pipeline(doubling()))
     await mesh.advance(3)
     await mesh.stop("w1")
-    await mesh.command("consumer reset sums --yes")
+    await mesh.command("consumer rewind sums --yes")
     monkeypatch.setattr(record_quotas, "CONSUMERS", replace(limits.CONSUMERS, total=20))
     await mesh.restart("hub")
 

@@ -108,7 +108,7 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
         assert job.has_counted_each_once()
         assert await job.audited() == {"delivered": 1, "dead_letter": 1}
     if job.kind != "queue":
-        await job.command("seek --to first --yes")
+        await job.command("rewind --yes")
         await job.has_done(1, 2, 3, 4, 5)
     assert (await job.listed(), await problems(job)) == (IDLE, [])
     assert [event.value for event in await job.source.history(TOTALS)] == [1, 3, 6, 10, 15]

@@ -126,7 +126,7 @@ def test_the_commits_of_a_long_run_are_missed_and_stay_below_those_of_the_next_r
         assert number < next_number(0, token + marks + 1)
 
 
-async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
+async def test_work_needs_its_grant(mesh: LocalMesh) -> None:
     mesh.grant("outsider", Capability(Action.LEAD | Action.META_READ | Action.PAYLOAD_OPEN, ">"))
     async with (
         mesh.node("hub") as hub,
@@ -141,9 +141,6 @@ async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> No
         hub.share(NUMBERS)
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: consumer.counters["read"] == 1)
-        await consumer.close()
-        with pytest.raises(WiringError, match="spread over 1 partitions"):
-            await a.pipeline("totals", partitions=2)(add_up).ready(WAIT_S)
 
 
 @pytest.mark.soak_variants

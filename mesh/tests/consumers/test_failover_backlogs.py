@@ -152,9 +152,7 @@ def totals(graph: Graph) -> None:
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [0, 2])
-async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_keeps_it(
-    plant: Plant, partitions: int
-) -> None:
+async def test_a_rewind_empties_the_state_and_a_forward_seek_keeps_it(plant: Plant, partitions: int) -> None:
     mesh = plant.mesh
 
     def declare(node: Any) -> object:
@@ -165,13 +163,13 @@ async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_ke
     await plant.workers(declare)
     await plant.store([1, 2])
     await plant.has([1, 3])
-    assert (await mesh.command("consumer seek sums --to first", check=False)).code == 2
-    await mesh.command("consumer seek sums --to first --yes")
+    assert (await mesh.command("consumer rewind sums", check=False)).code == 2
+    await mesh.command("consumer rewind sums --yes")
     await plant.has([1, 3, 1, 3])
     await mesh.command("consumer seek sums --to now --yes")
     await plant.store([10])
     await plant.has([1, 3, 1, 3, 13])
-    await mesh.command("consumer reset sums --yes")
+    await mesh.command("consumer rewind sums --yes")
     await plant.has([1, 3, 1, 3, 13, 1, 3, 13])
 
 

@@ -195,7 +195,7 @@ async def test_a_window_is_retried_and_then_only_its_result_is_skipped(job: Job)
     (reason,) = await job.reasons()
     assert 'cannot handle 12 (the result of the key "b" at 2029-12-26T17:20:19.999' in reason
     refused = await job.mesh.command("consumer redrive job", check=False)
-    assert refused.code and "consumer seek" in refused.out + refused.err
+    assert refused.code and "consumer rewind" in refused.out + refused.err
 
 
 async def test_a_timer_is_retried_and_then_skipped(job: Job) -> None:

@@ -39,7 +39,7 @@ async def test_a_full_store_does_not_block_a_rewind(
     # The fix has another bug, so the replay fills the store too.
     broken = range(2, 20)
     plant.results.clear()
-    await mesh.command("consumer seek sums --to first --yes")
+    await mesh.command("consumer rewind sums --yes")
     await plant.has([0, 2])
     mesh.kill("w1")
     await mesh.restart("w1")

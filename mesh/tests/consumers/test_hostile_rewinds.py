@@ -67,7 +67,7 @@ async def claim_rewind(node: mf.Node, routes: Sequence[mf.Route[int]], states: i
 async def rewind_sums(mesh: SimulatedMesh, centre: mf.Node) -> None:
     """Rewind the pipeline of the centre, and wait for its new results."""
     before = [event.incarnation for event in await centre.history(SUMS)]
-    await mesh.command("consumer seek sums --to first --yes")
+    await mesh.command("consumer rewind sums --yes")
     await mesh.advance("20s")
     after = [event.incarnation for event in await centre.history(SUMS)]
     assert len(after) == len(before) > 0

@@ -136,7 +136,7 @@ async def test_new_partitions_repeat_no_result_although_a_truck_is_parked(
     await parked.publish(FUEL.of(parked.name), 1.0, time=time.time_ns())
     for second in range(24):
         if second == 12:
-            await mesh.restart("worker", version(partitions=3, reset_state=True))
+            await mesh.restart("worker", version(partitions=3))
         await truck.publish(FUEL.of(truck.name), 1.0)
         await mesh.advance(1)
     await mesh.skip("2m")

@@ -245,7 +245,7 @@ async def test_a_rewind_and_an_export_say_that_lazy_payloads_are_not_stored(
     await site.film("gate", "A", "b")
     await site.sees("A")
     await simulated_mesh.advance(10)
-    preview = await simulated_mesh.command("consumer seek look --to first", check=False)
+    preview = await simulated_mesh.command("consumer rewind look", check=False)
     assert "its input has lazy payloads" in preview.err
     (await site.node("panel").history(FRAMES)).save(tmp_path / "frames.jsonl")
     assert "has only the metadata of 2 lazy events" in caplog.text

@@ -14,7 +14,6 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Declare, Plant
-from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.failover import migration
@@ -211,28 +210,16 @@ async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_
     await plant.has([100, 120, 123])
 
 
-async def test_the_state_of_a_pipeline_is_not_split_or_merged_unless_it_is_reset(plant: Plant) -> None:
-    async def is_refused(declare: Declare) -> None:
-        consumer: Any = declare(await plant.mesh.restart("w1", nothing))
-        with pytest.raises(WiringError, match="reset_state=True"):
-            await consumer.ready()
-
-    async def nothing(node: mf.Node, stop: asyncio.Event) -> None:
-        pass
-
-    plant.mesh.allow_failures("cannot continue")
+async def test_the_state_of_a_pipeline_is_split_and_merged(plant: Plant) -> None:
     await plant.workers(ON_DISK)
     await plant.store([100])
     await plant.has([100])
-    await is_refused(summing(partitions=2))
-    await plant.deploy(ON_DISK)
     await plant.store([20])
     await plant.has([100, 120])
-    await plant.deploy(summing(partitions=2, reset_state=True))
+    await plant.deploy(summing(partitions=2))
     await plant.store([3])
     await plant.has([100, 120, 123])
-    await is_refused(ON_DISK)
-    await plant.deploy(summing(reset_state=True))
+    await plant.deploy(summing())
     await plant.store([4])
     await plant.has([100, 120, 123, 127])
     await plant.is_well()

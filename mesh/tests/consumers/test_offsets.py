@@ -177,7 +177,7 @@ async def test_a_backward_seek_replaces_the_dead_letters_and_no_redrive_doubles_
     assert (await mesh.command("consumer show sums --json")).json["consumers"][0]["dead"] == 2
 
     errors = {100: ValueError}
-    await mesh.command(f"consumer seek sums --backward --to {began} --yes")
+    await mesh.command(f"consumer rewind sums --since {began} --yes")
     await mesh.advance(1)
     await mesh.command("consumer redrive sums")
     errors = {}
@@ -286,16 +286,16 @@ async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_u
     await feed.publish(NUMBERS, 100)
     await mesh.advance(7)
     with mesh.disconnect("worker"):
-        await mesh.command("consumer reset sums --yes")
-        assert "unreachable, reset pending" in (await mesh.command("consumer ls --node worker")).out
-        assert (await mesh.command("consumer cancel sums --json")).json["cancelled"] == "reset"
+        await mesh.command("consumer rewind sums --yes")
+        assert "unreachable, rewind pending" in (await mesh.command("consumer ls --node worker")).out
+        assert (await mesh.command("consumer cancel sums --json")).json["cancelled"] == "rewind"
         assert (await mesh.command("consumer cancel sums", check=False)).code == 1
-        await mesh.command("consumer seek sums --to first --yes")
+        await mesh.command("consumer rewind sums --yes")
     await mesh.until(lambda: sums == [100, 100], 15)
 
     await mesh.advance(6)
     monkeypatch.setattr(consumer_findings, "OVERDUE_MS", -1)
     monkeypatch.setattr(GraphRunner, "seek", lambda *_: asyncio.Event().wait())
-    await mesh.command("consumer reset sums --yes")
-    assert "its command reset has been pending" in str((await mesh.status()).warnings)
-    assert "its command reset has been pending" in (await mesh.command("top")).out
+    await mesh.command("consumer rewind sums --yes")
+    assert "its command rewind has been pending" in str((await mesh.status()).warnings)
+    assert "its command rewind has been pending" in (await mesh.command("top")).out

@@ -60,9 +60,9 @@ async def task_names(plant: Plant) -> list[str]:
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        (version(3), version(1, reset_state=True)),
-        (version(0), version(3, reset_state=True)),
-        (version(3, value % 5), version(3, lambda number: f"#{number % 5}", reset_state=True)),
+        (version(3), version(1)),
+        (version(0), version(3)),
+        (version(3, value % 5), version(3, lambda number: f"#{number % 5}")),
     ],
     ids=["fewer", "first", "an expression is replaced"],
 )
@@ -93,23 +93,23 @@ async def test_a_rollback_follows_a_crash_in_the_middle_of_the_change(
     await start_backlog(plant, version(3))
     with monkeypatch.context() as patch:
         patch.setattr(ClaimedTask, "write", stalling)
-        await plant.deploy(version(2, reset_state=True))
+        await plant.deploy(version(2))
         await plant.mesh.until(lambda: len(begun) > writes)
         await plant.mesh.advance(0.5)
         plant.mesh.kill("w1")
-    await plant.deploy(version(3, reset_state=writes > 3))
+    await plant.deploy(version(3))
     await has_each_once_in_order(plant)
     assert await task_names(plant) == ["0", "1", "2"]
 
 
 async def test_another_function_is_refused_at_different_offsets_and_the_advice_works(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
-    changed = version(3, lambda number: f"#{number % 5}", reset_state=True)
+    changed = version(3, lambda number: f"#{number % 5}")
     await start_backlog(plant, version(3))
     await plant.deploy(changed)
     await plant.mesh.advance(3)
     assert "the earlier `by` with partitions=1" in " ".join((await plant.mesh.status()).problems)
-    await plant.deploy(version(1, reset_state=True))
+    await plant.deploy(version(1))
     await plant.mesh.until(lambda: len(plant.results) >= COUNT)
     await plant.deploy(changed)
     await plant.store([COUNT])
@@ -128,7 +128,7 @@ async def test_another_function_is_deployed_while_events_arrive(plant: Plant) ->
     async def deploy() -> None:
         for worker in ("w1", "w2"):
             await plant.mesh.advance(2.5)
-            await plant.deploy(version(3, lambda number: f"#{number % 5}", reset_state=True), worker)
+            await plant.deploy(version(3, lambda number: f"#{number % 5}"), worker)
 
     await plant.workers(version(3), version(3))
     await asyncio.gather(publish(), deploy())
@@ -174,7 +174,7 @@ async def test_a_command_that_waits_reaches_the_new_partitions(plant: Plant) -> 
     await plant.store(range(5))
     await plant.has(list(range(5)))
     await plant.mesh.stop("w1")
-    await plant.mesh.command("consumer seek sums --to first --yes", check=False)
-    await plant.deploy(version(3, reset_state=True))
+    await plant.mesh.command("consumer rewind sums --yes", check=False)
+    await plant.deploy(version(3))
     await plant.is_well()
     assert sorted(plant.results[5:]) == list(range(5))

@@ -267,7 +267,7 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
     await plant.store(range(6))
     await plant.workers(consumer(kind, by=value, partitions=3, since="last"))
     await has(5)
-    await plant.mesh.command("consumer seek sums --to first --yes")
+    await plant.mesh.command("consumer rewind sums --yes")
     await has(*range(6))
     await plant.mesh.stop("w1")
     await plant.store(range(6, 12))
@@ -279,8 +279,8 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
     rows = (await plant.mesh.command("consumer ls --json")).json["consumers"]
     assert sum(row["counters"].get("skipped", 0) for row in rows) == 6
     await has()
-    await plant.mesh.command("consumer reset sums --yes")
-    await has(12)
+    await plant.mesh.command("consumer rewind sums --yes")
+    await has(*range(13))
 
 
 async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant) -> None:

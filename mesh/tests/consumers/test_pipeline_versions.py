@@ -66,28 +66,18 @@ async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> Non
     ],
     ids=["smaller window", "further window", "other key", "other kind"],
 )
-async def test_a_changed_stage_is_refused_unless_it_resets_its_state(
-    plant: Plant, stages: Stages, result: int
-) -> None:
-    plant.mesh.allow_failures("cannot continue")
+async def test_a_changed_stage_is_rebuilt(plant: Plant, stages: Stages, result: int) -> None:
     await plant.workers(program(total))
     await plant.store([1, 2])
     await plant.has([1, 3])
     await plant.deploy(program(stages))
     await plant.store([10])
-    await plant.mesh.advance(3)
-    problems = " ".join((await plant.mesh.status()).problems)
-    assert plant.results == [1, 3]
-    assert "reset_state=True" in problems
-    assert f"{NUMBERS.text} -> {RESULTS.text}" in problems
-    assert "purge" not in problems
-    await plant.deploy(program(stages, reset_state=True))
     await plant.has([1, 3, result])
-    await plant.deploy(program(stages, reset_state=True))
+    await plant.deploy(program(stages))
     await plant.is_well()
 
 
-async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback(plant: Plant) -> None:
+async def test_an_added_operator_is_rebuilt_and_keeps_its_numbers_over_a_rollback(plant: Plant) -> None:
     def with_alarms(graph: Graph) -> None:
         doubling()(graph)
         total(graph.pipe(NUMBERS)).map(int).into(ALARMS)
@@ -98,7 +88,7 @@ async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback
         await plant.store([number])
         await plant.mesh.until(lambda number=number: 2 * number in plant.results)  # type: ignore[misc]
         await plant.deploy(failover_pipeline(version))
-    assert alarms == [1, 301]
+    assert alarms == [1, 321]
 
 
 @pytest.mark.soak_variants
@@ -131,8 +121,7 @@ def by_key(by: Any, **options: Any) -> Callable[[Any], object]:
     return lambda node: node.pipeline("sums", by=by, partitions=3, **options)(build)
 
 
-async def test_other_keys_are_refused_unless_all_partitions_reset_their_state(plant: Plant) -> None:
-    plant.mesh.allow_failures("cannot continue")
+async def test_other_keys_rebuild_the_state(plant: Plant) -> None:
     await plant.workers(by_key(value))
     await plant.store(range(6))
     await plant.has([1] * 6)
@@ -141,9 +130,6 @@ async def test_other_keys_are_refused_unless_all_partitions_reset_their_state(pl
     await plant.has([1] * 6 + [2] * 6)
     await plant.deploy(by_key(lambda number: f"A{number}"))
     await plant.store(range(6))
-    await plant.mesh.advance(3)
-    assert "`by` gives different keys" in " ".join((await plant.mesh.status()).problems)
-    await plant.deploy(by_key(lambda number: f"A{number}", reset_state=True))
     await plant.has([1] * 6 + [2] * 6 + [3] * 6)
 
 
@@ -161,23 +147,16 @@ async def test_another_version_of_by_rebuilds_the_state(plant: Plant) -> None:
     await plant.has([1] * 30 + [2] * 8)
 
 
-async def test_an_edit_of_by_keeps_the_state_unless_its_version_or_a_recent_key_changes(plant: Plant) -> None:
-    """The state cannot be rebuilt, because the pipeline has skipped an event."""
-    plant.mesh.allow_failures("cannot continue")
-    await plant.store([98])
-    await plant.store([99])
-    await plant.workers(by_key(lambda number: number, since="last"))
-    await plant.has([1])
-    await plant.deploy(at_least(0, by_version=2))
-    await plant.mesh.advance(3)
-    assert "not enough to rebuild its state" in " ".join((await plant.mesh.status()).problems)
-    for count, declare in enumerate((at_least(0), by_key(lambda number: number)), 2):
-        await plant.deploy(declare)
+async def test_an_edit_of_by_keeps_the_state_unless_its_version_or_a_recent_key_changes(
+    plant: Plant, caplog: pytest.LogCaptureFixture
+) -> None:
+    await plant.workers(by_key(lambda number: number))
+    for count, declare in enumerate((at_least(0), by_key(lambda number: number), at_least(100)), 1):
         await plant.store([99])
         await plant.has(list(range(1, count + 1)))
-    await plant.deploy(at_least(100))
-    await plant.mesh.advance(3)
-    assert "`by` gives different keys" in " ".join((await plant.mesh.status()).problems)
+        assert "rebuilds its state" not in caplog.text
+        await plant.deploy(declare)
+    await plant.mesh.until(lambda: "rebuilds its state" in caplog.text)
 
 
 def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
@@ -187,18 +166,14 @@ def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
     return lambda node: node.pipeline("sums", by=int, partitions=partitions, **options)(build)
 
 
-async def test_the_number_of_partitions_changes_only_with_reset_state(plant: Plant) -> None:
-    plant.mesh.allow_failures("cannot continue")
+async def test_another_number_of_partitions_rebuilds_the_state(plant: Plant) -> None:
     await plant.workers(counting(2))
     await plant.store(range(6))
     await plant.has([1] * 6)
     await plant.deploy(counting(3))
     await plant.store(range(6))
-    await plant.mesh.advance(3)
-    assert "spread over 2 partitions, not 3" in " ".join((await plant.mesh.status()).problems)
-    await plant.deploy(counting(2))
     await plant.has([1] * 6 + [2] * 6)
-    await plant.deploy(counting(3, reset_state=True))
+    await plant.deploy(counting(2))
     await plant.store(range(6))
     await plant.has([1] * 6 + [2] * 6 + [3] * 6)
     await plant.deploy(counting(3))
@@ -252,24 +227,22 @@ class Sample:
     number: int
 
 
-async def test_status_names_a_class_of_a_saved_state_that_no_longer_exists(
+async def test_a_state_whose_class_no_longer_exists_is_rebuilt(
     plant: Plant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    kind: Any = Sample
+
     def build(graph: Graph) -> None:
-        samples = graph.pipe(NUMBERS).scan(lambda all_, number: [*all_, Sample(number)], list[Any]())
+        samples = graph.pipe(NUMBERS).scan(lambda all_, number: [*all_, kind(number)], list[Any]())
         samples.map(len).into(RESULTS)
 
-    plant.mesh.allow_failures("Sample")
     await plant.store([1])
     await plant.workers(failover_pipeline(build))
     await plant.has([1])
     await plant.mesh.stop("w1")
     with monkeypatch.context() as patch:
         patch.delitem(globals(), "Sample")
+        kind = int
         await plant.mesh.start("w1")
         await plant.store([2])
-        await plant.mesh.advance(5)
-        problems = str((await plant.mesh.status()).problems)
-        assert "Sample" in problems and "reset_state" in problems
-    await plant.mesh.restart("w1")
-    await plant.has([1, 2])
+        await plant.has([1, 2])

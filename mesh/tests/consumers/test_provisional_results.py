@@ -153,7 +153,7 @@ async def test_a_sink_gets_no_update_that_is_older_than_what_it_has_written(
     await mesh.command("consumer redrive table")
     await mesh.advance(15)
     assert not sink.values and not (await mesh.status()).problems
-    await mesh.command("consumer seek table --to first --yes")
+    await mesh.command("consumer rewind table --yes")
     await mesh.advance(15)
     assert sink.values == [0, 11, 21]
 

@@ -51,7 +51,7 @@ async def test_a_scan_without_its_expired_input_is_reported_and_passed_on(
     await plant.workers(declare)
     await publish(plant, 8)
     await plant.mesh.advance(10)
-    await plant.mesh.command("consumer seek sums --to first --yes")
+    await plant.mesh.command("consumer rewind sums --yes")
     await plant.mesh.advance(10)
     await publish(plant, 2)
     warnings = await findings(plant)
@@ -81,8 +81,8 @@ async def test_complete_windows_after_expired_input_are_no_finding(simulated_mes
     await plant.workers(declare)
     await publish(plant, 14, numbers)
     await plant.mesh.advance(10)
-    assert "expired" in (await plant.mesh.command("consumer seek sums --to first", check=False)).err
-    await plant.mesh.command("consumer seek sums --to first --yes")
+    assert "expired" in (await plant.mesh.command("consumer rewind sums", check=False)).err
+    await plant.mesh.command("consumer rewind sums --yes")
     await plant.mesh.advance(15)
     assert not await findings(plant)
     assert any("STATE_RECOMPUTED" in event.taints for event in await plant.source.history(SUMS))
@@ -103,7 +103,7 @@ async def test_only_the_device_whose_input_has_expired_is_tainted(simulated_mesh
     for _ in range(6):
         await cut.publish(expiring, 1, until="broker")
     await mesh.advance(10)
-    await mesh.command("consumer seek sums --to first --yes")
+    await mesh.command("consumer rewind sums --yes")
     await mesh.advance(5)
     await whole.publish(fleet.of("whole"), 1, until="broker")
     await cut.publish(expiring, 1, until="broker")
@@ -124,7 +124,7 @@ async def test_a_state_with_the_name_of_its_device_as_key_is_tainted(simulated_m
     for _ in range(6):
         await cut.publish(expiring, 1, until="broker")
     await mesh.advance(10)
-    await mesh.command("consumer seek sums --to first --yes")
+    await mesh.command("consumer rewind sums --yes")
     await mesh.advance(5)
     await cut.publish(expiring, 1, until="broker")
     await mesh.advance(5)
@@ -132,19 +132,16 @@ async def test_a_state_with_the_name_of_its_device_as_key_is_tainted(simulated_m
     assert (last.value, "STATE_PARTIAL" in last.taints) == (3, True)
 
 
-async def test_a_reset_window_whose_input_has_all_expired_is_a_gap(simulated_mesh: SimulatedMesh) -> None:
+async def test_a_new_window_whose_input_has_all_expired_is_a_gap(simulated_mesh: SimulatedMesh) -> None:
     numbers = NUMBERS.with_options(retention="5s")
 
-    def version(width: str) -> Any:
-        return lambda node: (
-            node.pipe(numbers).window(width=width, aggregate=sum).into(SUMS, name="sums", reset_state=True)
-        )
-
     plant = await Plant.start(simulated_mesh)
-    await plant.workers(version("1d"))
+    await plant.workers(lambda node: node.pipe(numbers).into(RESULTS, name="sums"))
     await publish(plant, 2, numbers)
     await plant.mesh.advance(40)
-    await plant.deploy(version("2d"))
+    await plant.deploy(
+        lambda node: node.pipe(numbers).window(width="2d", aggregate=sum).into(SUMS, name="sums")
+    )
     assert len(await findings(plant)) == 1
     assert "rebuild" in {gap.reason for gap in (await plant.source.history(SUMS)).gaps}
 

@@ -46,7 +46,7 @@ async def test_expiry_neither_hides_an_offline_truck_nor_revives_a_retired_one(
         )
         await mesh.advance(30)
         assert await totals(office) == [1] * is_retired
-        await mesh.command("consumer seek total --to first --yes")
+        await mesh.command("consumer rewind total --yes")
         await mesh.advance(10)
         assert await totals(office) == [1] * is_retired
     await mesh.advance(70)
@@ -102,7 +102,7 @@ async def test_a_rewind_waits_for_an_offline_site_whose_events_have_expired(
         await first.publish(FUEL.of("truck-1"), 1.0)
         await second.publish(FUEL.of("truck-2"), 10.0)
         await mesh.advance(15)
-        await centre.command("consumer seek total --to first --yes")
+        await centre.command("consumer rewind total --yes")
         await mesh.advance(5)
         assert await totals(office) == [100]
     await mesh.advance(70)

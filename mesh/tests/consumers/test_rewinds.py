@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 SUMS = mf.route("plant/line/sums", int, retention="7d")
 ALARMS = mf.route("plant/line/alarms", bool, retention="7d")
 COPIES = mf.route("plant/line/copies", int, retention="7d")
+LATE = mf.route("plant/line/late", int, retention="7d")
 OUTPUTS: tuple[mf.Route[Any], ...] = (SUMS, ALARMS, RESULTS, COPIES)
 YESTERDAY = datetime(2029, 12, 31, tzinfo=UTC)
 MODES: tuple[dict[str, Any], ...] = ({}, {"failover": True}, {"partitions": 2})
@@ -37,7 +38,8 @@ def slow_sum(total: int, number: int) -> int:
 
 
 def build(graph: mf.Graph, numbers: mf.Route[int] = NUMBERS, width: str = "4s") -> None:
-    graph.pipe(numbers).window(width=width, aggregate=mf.sum_()).map(int).into(SUMS)
+    # Without `late`, a replay would count the late readings.
+    graph.pipe(numbers).window(width=width, aggregate=mf.sum_(), late=LATE).map(int).into(SUMS)
     graph.pipe(SUMS).hysteresis(low=40, high=120).into(ALARMS)
     graph.pipe(numbers).scan(slow_sum, 0).into(RESULTS)
     graph.pipe(numbers).map(abs).into(COPIES)
@@ -112,7 +114,7 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
     await mesh.advance(40 if expires else 3)
     before = await results(plant)
     since = dice.choice(feed.inputs)[2]
-    seek = f"consumer seek sums --backward --to {since.isoformat()}"
+    seek = f"consumer rewind sums --since {since.isoformat()}"
     assert ("expired" in (await mesh.command(seek, check=False)).err) == expires
     await mesh.command(f"{seek} --yes")
     for _ in range(dice.randint(1, 3)):
@@ -147,13 +149,13 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [2, 3], ids=["another width", "other partitions"])
-async def test_a_reset_state_is_rebuilt_without_publishing(plant: Plant, partitions: int) -> None:
+async def test_a_changed_state_is_rebuilt_without_publishing(plant: Plant, partitions: int) -> None:
     feed = Feed(plant, Random(1), NUMBERS, is_live=False)
     await plant.workers(version(partitions=2))
     await feed.publish(22)
     await plant.mesh.advance(3)
     before = {event.id for event in await results(plant)}
-    await plant.deploy(version(width="8s", partitions=partitions, reset_state=True))
+    await plant.deploy(version(width="8s", partitions=partitions))
     await feed.publish(15)
     await plant.mesh.advance(8)
     new = [event for event in await results(plant) if event.id not in before and event.route != ALARMS]
@@ -166,14 +168,20 @@ async def test_a_reset_state_is_rebuilt_without_publishing(plant: Plant, partiti
 
 async def test_an_unchanged_operator_keeps_the_state_of_expired_events(plant: Plant) -> None:
     numbers = NUMBERS.with_options(retention_events=2)
-    await plant.workers(version(numbers))
+
+    def totals(*outputs: Any) -> Any:
+        return lambda node: node.pipeline("sums")(
+            lambda graph: [graph.pipe(numbers).window(9, aggregate=sum).into(output) for output in outputs]
+        )
+
+    await plant.workers(totals(RESULTS))
     for _ in range(6):
         await plant.store([1], numbers)
     await plant.mesh.advance(10)
-    await plant.deploy(version(numbers, "8s", reset_state=True))
+    await plant.deploy(totals(RESULTS, SUMS))
     await plant.store([1], numbers)
     await plant.has([1, 2, 3, 4, 5, 6, 7])
-    events = await results(plant, has_expired=True)
+    events = [event for route in (RESULTS, SUMS) for event in await plant.source.history(route)]
     partial = {event.route for event in events if Taint.STATE_PARTIAL in event.taints}
     assert SUMS in partial
     assert RESULTS not in partial
@@ -187,22 +195,22 @@ async def test_a_handler_seeks_by_event_time(plant: Plant, options: dict[str, An
     async def handle(number: int) -> None:
         handled.append(number)
 
-    async def after_seek(direction: str, *seconds: int) -> list[int]:
+    async def after_seek(command: str, *seconds: int) -> list[int]:
         await plant.mesh.stop("w1")
         handled.clear()
         for second in seconds:
             await plant.source.publish(NUMBERS, second, time=at(second), until="broker")
-        await plant.mesh.command(f"consumer seek sums --{direction} --to {at(50).isoformat()} --yes")
+        await plant.mesh.command(f"consumer {command} {at(50).isoformat()} --yes")
         await plant.mesh.restart("w1")
         await plant.mesh.advance(4)
         return handled
 
     await plant.workers(lambda node: node.on(NUMBERS, name="sums", **options)(handle))
     await plant.mesh.advance(2)
-    assert await after_seek("forward", 60, 10, 50, 20) == [60, 50]
+    assert await after_seek("seek sums --to", 60, 10, 50, 20) == [60, 50]
     tasks = (await plant.mesh.command("consumer show sums --json")).json["consumers"]
     assert sum(task["counters"].get("skipped", 0) for task in tasks) == 2
-    assert await after_seek("backward", 30) == [60, 50, 30]
+    assert await after_seek("rewind sums --since", 30) == [60, 50, 30]
 
 
 async def test_a_dead_letter_from_before_the_time_stays_one(plant: Plant) -> None:
@@ -219,7 +227,7 @@ async def test_a_dead_letter_from_before_the_time_stays_one(plant: Plant) -> Non
         await plant.source.publish(NUMBERS, number, time=at(number))
     await plant.has([2, 10])
     broken.clear()
-    await plant.mesh.command(f"consumer seek sums --backward --to {at(3).isoformat()} --yes")
+    await plant.mesh.command(f"consumer rewind sums --since {at(3).isoformat()} --yes")
     await plant.mesh.advance(2)
     await plant.mesh.command("consumer redrive sums")
     await plant.has([2, 10, 6, 14, 15])
@@ -229,7 +237,7 @@ async def test_a_result_of_a_timer_after_the_replay_is_marked(plant: Plant) -> N
     await plant.workers(lambda node: node.pipe(NUMBERS).debounce("2s").into(RESULTS, name="sums"))
     await plant.store([1])
     await plant.has([1])
-    await plant.mesh.command("consumer seek sums --to first --yes")
+    await plant.mesh.command("consumer rewind sums --yes")
     await plant.has([1, 1])
     await plant.source.publish(NUMBERS, 2, time=YESTERDAY)
     await plant.has([1, 1, 2])
@@ -265,7 +273,7 @@ async def test_a_seek_that_repairs_a_rejected_version_marks_its_results(plant: P
     await plant.store([1])
     await plant.has([1])
     await plant.mesh.stop("w1")
-    await plant.mesh.command("consumer seek sums --to first --yes")
+    await plant.mesh.command("consumer rewind sums --yes")
     await plant.store([2])
     await plant.deploy(version(width="8s"))
     await plant.has([1, 1, 3])
@@ -284,7 +292,7 @@ async def test_an_operator_rewinds_compares_and_asks_why(plant: Plant) -> None:
     await plant.has([1, 1, 5])
     before = await plant.source.history(RESULTS)
     limit = 3
-    await mesh.command("consumer seek sums --to first --yes")
+    await mesh.command("consumer rewind sums --yes")
     await plant.has([1, 1, 5, 1, 1, 3])
     after = await plant.source.history(RESULTS)
     assert [(change.kind, change.after and change.after.value) for change in after.differences(before)] == [
@@ -313,7 +321,7 @@ async def test_a_recomputed_table_does_not_taint_new_results(
     await plant.mesh.advance(2)
     await plant.store([1])
     factor = 2
-    await plant.mesh.command("consumer seek upstream --to first --yes")
+    await plant.mesh.command("consumer rewind upstream --yes")
     await plant.mesh.advance(4)
     await plant.store([1])
     await plant.has(results)
@@ -335,7 +343,7 @@ async def test_a_device_with_a_future_time_does_not_make_the_fleet_partial(plant
     for _ in range(6):
         await bad.publish(expiring, 1, time=datetime(2200, 1, 1, tzinfo=UTC), until="broker")
     await mesh.advance(10)
-    await mesh.command("consumer seek sums --backward --to first --yes")
+    await mesh.command("consumer rewind sums --yes")
     for _ in range(8):
         await mesh.advance(12)
         await good.publish(fleet.of("good"), 1)

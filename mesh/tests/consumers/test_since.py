@@ -67,7 +67,7 @@ async def test_earlier_events_only_build_state(
     await mesh.advance(1)
     assert handled == copied == [4, 8, 3]
     assert not await state_taints(plant)
-    await mesh.command("consumer reset sums --yes")
+    await mesh.command(f"consumer rewind sums --since {SINCE.isoformat()} --yes")
     await plant.has([5, 15, 18, 5, 15])
 
 

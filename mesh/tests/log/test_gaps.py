@@ -171,7 +171,7 @@ async def test_a_forward_seek_taints_the_open_window(simulated_mesh: SimulatedMe
     await mesh.stop("office")
     await truck.publish(FLEET.of("truck-1"), 2, until="broker")
     await mesh.advance(3)
-    await mesh.command(f"consumer seek sums --to {to} --forward --yes")
+    await mesh.command(f"consumer seek sums --to {to} --yes")
     office = await mesh.start("office")
     await mesh.advance(60)
     await truck.publish(FLEET.of("truck-1"), 4)
@@ -360,7 +360,7 @@ async def test_lookups_are_tainted_while_the_store_lacks_the_last_version_of_a_t
         assert await look_up() == [2, "tainted", 3]
     else:
         await mesh.command("route purge --lost --yes")
-        await mesh.command("consumer seek sums --to first --yes")
+        await mesh.command("consumer rewind sums --yes")
         await look_up()
         assert await wait_for_sums(mesh, truck, 3) == [2, "tainted", "tainted"]
 
@@ -408,7 +408,7 @@ async def test_results_that_are_repeated_after_lost_checkpoints_are_tainted_unti
     await mesh.start("w1")
     assert await publish(2) == [(1, False), (1, True), (2, False)]
     assert sorted((await truck.history(SUMS)).to_arrow()["state_partial"].to_pylist()) == [False, False, True]
-    await mesh.command("consumer seek sums --to first --yes")
+    await mesh.command("consumer rewind sums --yes")
     assert await publish(3) == [(1, False), (2, False), (3, False)]
 
 

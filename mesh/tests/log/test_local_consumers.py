@@ -240,7 +240,7 @@ async def test_a_second_writer_and_a_backward_seek(simulated_mesh: SimulatedMesh
     outage.end()
     await mesh.advance(20)
     assert handled == [1, 2, 3, 4]
-    await mesh.command("consumer seek sum --to first --yes")
+    await mesh.command("consumer rewind sum --yes")
     await mesh.advance(10)
     assert handled[4:] == [1, 2, 4, 3] and passed_and_missed(edge) == [(4, 0)]
 

@@ -130,7 +130,7 @@ async def test_a_reset_and_a_seek_rebuild_the_state_from_it(mesh: SimulatedMesh)
         await edge.publish(RAW, number, until="processed")
 
     async def in_fours(node: Node, stop: asyncio.Event) -> None:
-        @node.pipeline("totals", reset_state=True)
+        @node.pipeline("totals")
         def build(graph: Graph) -> None:
             graph.pipe(RAW).window(4, full_only=True, aggregate=mf.sum_()).into(TOTALS)
 
@@ -140,7 +140,7 @@ async def test_a_reset_and_a_seek_rebuild_the_state_from_it(mesh: SimulatedMesh)
     results = list(await edge.history(TOTALS))
     assert [event.value for event in results] == [1, 3, 6, 10]
     assert Taint.STATE_PARTIAL not in results[-1].taints
-    await mesh.command("consumer seek totals --to first --yes")
+    await mesh.command("consumer rewind totals --yes")
     await mesh.advance(10)
     again = list(await edge.history(TOTALS))
     assert [event.value for event in again] == [10]

@@ -89,5 +89,5 @@ async def test_a_loss_does_not_hide_that_events_have_expired(
     (gap,) = (await office.history(LITRES)).gaps
     assert (gap.reason, gap.events) == ("expired", None)
     assert not (await office.history(LITRES, since=time.time_ns())).gaps
-    result = await mesh.command("consumer seek count --to first --yes")
+    result = await mesh.command("consumer rewind count --yes")
     assert f"events have expired (some of {LITRES.text})" in result.out + result.err

@@ -193,7 +193,7 @@ async def test_the_confirmation_says_how_a_loss_affects_a_rewind(simulated_mesh:
     totals = mf.route("office/power/totals", int, retention="7d")
     office.pipe(ENERGY).scan(max, 0).into(totals, name="totals")
     await mesh.advance("10s")
-    seek = await mesh.command("consumer seek totals --to first", check=False)
+    seek = await mesh.command("consumer rewind totals", check=False)
     assert f"were lost (20 of {ENERGY.text})" in seek.err and "STATE_PARTIAL" in seek.err
 
 

@@ -70,7 +70,7 @@ async def test_a_backward_seek_counts_the_events_of_the_present_run(simulated_me
     for value in (100, 20):
         await node.publish(READINGS, value, until="broker")
     await mesh.advance(3)
-    await mesh.command("consumer seek meter/line/totals --to first --yes")
+    await mesh.command("consumer rewind meter/line/totals --yes")
     await mesh.advance(3)
     await node.publish(READINGS, 3)
     assert await totals(mesh) == [100, 120, 123]

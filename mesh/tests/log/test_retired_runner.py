@@ -166,8 +166,8 @@ async def test_status_names_a_damaged_checkpoint_and_a_rewind_repairs_it(
     await mesh.advance("70s" if is_standby else "20s")
     status = " ".join((await mesh.command("status", check=False)).out.split())
     assert problem in status
-    assert "`meshfold consumer seek alarm --to first`" in status
-    await mesh.command("consumer seek alarm --to first --yes")
+    assert "`meshfold consumer rewind alarm`" in status
+    await mesh.command("consumer rewind alarm --yes")
     await kiln.publish(CELSIUS, 3)
     await mesh.until(lambda: 3 in paged)
     await mesh.advance("15s")

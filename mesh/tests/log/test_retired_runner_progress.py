@@ -166,7 +166,7 @@ async def test_forged_reports_end_with_the_retirement(simulated_mesh: SimulatedM
     await retire(mesh, "worker-2")
     start_ns = await publish(mesh, "meter")
     assert await totals(mesh, start_ns) == [(1, False)] * 2
-    await mesh.command("consumer seek totals --to first --yes")
+    await mesh.command("consumer rewind totals --yes")
     await mesh.advance(8)
     assert await totals(mesh, start_ns) == [(1, False)] * 2
 
@@ -227,9 +227,9 @@ async def test_no_rewind_waits_for_a_task_that_a_retired_node_has_invented(
     thief = await stolen_standby(mesh)
     await register(thief, "9", token)
     if not token:
-        await mesh.command("consumer seek billing --node worker-2 --to first --yes")
+        await mesh.command("consumer rewind billing --node worker-2 --yes")
     await retire(mesh, "worker-2")
-    await mesh.command("consumer seek billing --node worker-1 --to first --yes")
+    await mesh.command("consumer rewind billing --node worker-1 --yes")
     await mesh.advance(20)
     tasks = (await running(mesh, "office").admin.query(CONSUMER_LIST, ListTasks())).tasks
     assert [task.name for task in tasks if task.progress.command.id] == ["billing", "totals"]

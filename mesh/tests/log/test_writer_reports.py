@@ -343,7 +343,7 @@ async def test_a_clock_that_was_ahead_makes_no_reading_late_once_its_times_have_
     if fault == "refill":
         mesh.wipe_broker()
         await mesh.advance(20)
-        await mesh.command("consumer seek results --to first --yes")
+        await mesh.command("consumer rewind results --yes")
     await mesh.skip("10m")
     await mesh.advance(20)
     assert [litres for litres, _ in await finals(office)] == [1, 2, 4, 8]

@@ -344,12 +344,10 @@ async def test_saved_values_are_converted(simulated_mesh: SimulatedMesh, run: An
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("run", RUNNERS)
-async def test_state_is_refused_after_a_change_with_a_mapper(simulated_mesh: SimulatedMesh, run: Any) -> None:
-    simulated_mesh.allow_failures("saved state of last")
-    running, seen = await upgrade_a_window(simulated_mesh, WITH_A_MAPPER, run)
-    await simulated_mesh.until(lambda: running.state == "failed")
-    assert "the saved state of last" in await problems(simulated_mesh)
-    assert len(seen) == 1
+async def test_state_is_rebuilt_after_a_change_with_a_mapper(simulated_mesh: SimulatedMesh, run: Any) -> None:
+    _, seen = await upgrade_a_window(simulated_mesh, WITH_A_MAPPER, run)
+    await simulated_mesh.until(lambda: len(seen) == 2)
+    assert seen[1] == repr([WITH_A_MAPPER.new_value] * 2)
 
 
 async def test_partitions_of_two_versions_get_events_in_their_own_schemas(

@@ -148,7 +148,7 @@ def test_a_table_that_is_delayed_beyond_offline_max_marks_the_results_until_a_re
 
         await centre.skip("1h")
         await stored(centre, office, PRICES.at_site("ship"), 2)
-        await centre.command("consumer seek bills --to first --yes")
+        await centre.command("consumer rewind bills --yes")
         await centre.advance(10)
         history = await office.history(BILLS)
         assert (history.values, marked(history)) == (bills, [])

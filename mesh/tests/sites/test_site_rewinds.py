@@ -93,7 +93,7 @@ class Ship:
     async def rewind(self, factor: int = 10, minute: int = 0) -> None:
         self.factor = factor
         to = (START + timedelta(minutes=minute)).isoformat() if minute else "first"
-        await self.mesh.command(f"consumer seek minutes --backward --to {to} --yes")
+        await self.mesh.command(f"consumer rewind minutes --since {to} --yes")
         await self.mesh.advance(8)
 
 

@@ -14,6 +14,8 @@ from meshfold_mesh.telemetry.readiness import readiness_checks
 pytestmark = pytest.mark.slow
 
 ORDERS = route("shop/sales/orders", int, retention="7d")
+#: A state that includes its events cannot be rebuilt.
+LIVE = route("shop/sales/live", int)
 TOTALS = route("shop/sales/totals", int, retention="7d")
 RULES = """
 [roles.all]
@@ -41,7 +43,9 @@ async def check_unready(mesh: SimulatedMesh, node: Node, reason: str) -> None:
 
 def declare(node: Node, size: int, into: Route[Any] = TOTALS, *, failover: bool) -> Any:
     def build(graph: Graph) -> None:
-        graph.pipe(ORDERS).window(size, aggregate=lambda rows: into.schema.decode(b"1" * 8)).into(into)
+        graph.pipe(ORDERS).union(LIVE).window(size, aggregate=lambda rows: into.schema.decode(b"1" * 8)).into(
+            into
+        )
 
     return node.pipeline("total", failover=failover)(build)
 
@@ -66,7 +70,7 @@ async def test_a_rejected_pipeline_makes_its_node_unready_until_it_is_closed(
     else:
         consumer = declare(shop, 2, route("shop/sales/totals", str, retention="7d"), failover=failover)
     await shop.publish(ORDERS, 1)
-    await check_unready(simulated_mesh, shop, "saved state" if rejected == "state" else "not compatible")
+    await check_unready(simulated_mesh, shop, "would be lost" if rejected == "state" else "not compatible")
     await consumer.close()
     assert not await failed_checks(shop)
 

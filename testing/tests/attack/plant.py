@@ -180,7 +180,7 @@ class Plant:
     async def follow_status(self) -> None:
         """Run the commands that `status` names for the consumers that the attacker could run."""
         status = " ".join((await self.mesh.command("status", check=False)).out.split())
-        for command in (f"consumer unregister {LINE}", f"consumer seek {SHARED_LINE} --to first"):
+        for command in (f"consumer unregister {LINE}", f"consumer rewind {SHARED_LINE}"):
             if f"`meshfold {command}`" in status:
                 await self.mesh.command(f"{command} --yes")
 

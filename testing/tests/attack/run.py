@@ -81,7 +81,7 @@ def run(sender: str, seed: int, *, attacks: bool = True) -> Outcome:
         results = await plant.results(RESUME_S, END_S - WIDTH_S)
         results["records of the voters"] = plant.records(names)
         first = SHARED_LINE if sender == "runner" else f"own-sums --node {CENTRE}"
-        await mesh.command(f"consumer seek {first} --to first --yes")
+        await mesh.command(f"consumer rewind {first} --yes")
         await mesh.advance(8)
         results["rewound consumers"] = await plant.rewound()
         rewound = await plant.results(RESUME_S, END_S - WIDTH_S)

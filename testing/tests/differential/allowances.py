@@ -14,7 +14,7 @@ from testing.tests.differential.oracle import INVALID, METERS, Stage
 from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS, delay_s
 from testing.tests.differential.plan import HOME, STEP_S, UNDECLARED, VICTIM, WATCHED_S, Fault, Plan, Reading
 
-_STATELESS: Final = ("map", "filter", "key_by", "check")
+_STATELESS: Final = ("map", "filter", "key_by", "check", "union")
 #: The stages whose results depend only on the rows that are at most `delay_s` away.
 _BOUNDED: Final = (*_STATELESS, "handler", "join", "lookup", "sample", *TIME_WINDOWS)
 #: What the bound for timers allows besides twice their delay and the maximum age.
@@ -149,7 +149,9 @@ def follows_store(stages: Sequence[Stage]) -> bool:
     does not sort cannot, because its results depend on when its timers fire between its values.
     """
     # After `key_by`, a key waits for all origins, and so for those writers.
-    first = next((stage for stage in stages if stage.kind not in ("map", "filter", "check", "lookup")), None)
+    first = next(
+        (stage for stage in stages if stage.kind not in ("map", "filter", "check", "lookup", "union")), None
+    )
     return first is not None and first.kind == "buckets" and not first.out_of_orderness_s
 
 

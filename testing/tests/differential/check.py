@@ -22,7 +22,7 @@ def differences(plan: Plan) -> list[str]:
 
 def report(plan: Plan, found: list[str]) -> str:
     command = f"{COMMAND} --seeds {plan.seed}{'' if plan.driver == 'engine' else ' --mesh'} --reduce"
-    command += " --rewinds" * bool(plan.rewinds) + " --link" * bool(plan.link)
+    command += (" --edits" if plan.edit else " --rewinds" * bool(plan.rewinds)) + " --link" * bool(plan.link)
     return "\n  ".join([str(plan), *found, command])
 
 

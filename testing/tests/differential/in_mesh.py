@@ -8,6 +8,7 @@ import shutil
 import time
 from datetime import UTC, datetime
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 from unittest import mock
 
@@ -26,6 +27,7 @@ from testing.tests.differential.link_plan import RECOVERY_S, link_node, relay_na
 from testing.tests.differential.linked_sites import link_sites
 from testing.tests.differential.oracle import SECOND
 from testing.tests.differential.outcome import BILLS, BILLS_COPY, PROMPT, REPLAY, Outcome, consumer_name
+from testing.tests.differential.pipelines import TIME_WINDOWS
 from testing.tests.differential.plan import (
     COPY,
     OFFICE,
@@ -34,6 +36,7 @@ from testing.tests.differential.plan import (
     STEP_S,
     VICTIM,
     Consumer,
+    Edit,
     Fault,
     Link,
     Plan,
@@ -52,6 +55,8 @@ from testing.tests.differential.stages import (
 #: The site of the devices and the first of several consumers, if the plan has a link.
 FIELD: Final = "field"
 AUDITOR: Final = "auditor"
+#: The node that reads the results before and after a deploy.
+WITNESS: Final = "worker-witness"
 #: The node whose sources carry all devices, in that layout.
 GATEWAY: Final = "gateway"
 GRACE: Final = "30d"
@@ -62,7 +67,7 @@ REPEAT_S: Final = 3
 #: Seconds in which a supersession crosses the links, if they are connected.
 CROSSING_S: Final = 20
 #: The command in the advice for a consumer that has read superseded results, and the name of that consumer.
-_SEEK: Final = re.compile(r"`meshfold (consumer seek (\S+) [^`]*)`")
+_SEEK: Final = re.compile(r"`meshfold (consumer rewind (\S+) [^`]*)`")
 
 
 def run_in_mesh(plan: Plan) -> Outcome:
@@ -115,6 +120,8 @@ class _Run:
         #: the site and the nodes of each device and each worker
         self._nodes: dict[str, tuple[SimulatedMesh, list[str]]] = {}
         self._kills = 0
+        #: the final results of the edited consumer before its deploy
+        self._published: list[mf.Event[float]] = []
         self._sources = {side: SimulatedSource() for side in plan.sides}
         #: the readings of the devices that cannot reach their source
         self._buffers: dict[str, list[Reading]] = {}
@@ -154,7 +161,38 @@ class _Run:
                     self._outcome.problems.append(f"{row['name']}: {lost}")
         return self._outcome
 
+    async def _final_results(self, number: int) -> list[mf.Event[float]]:
+        witness = self._site_of(number).node(WITNESS)
+        assert witness is not None
+        history = await witness.history(output_route(consumer_name(number)))
+        return [event for event in history if not event.provisional]
+
+    async def _deploy(self, edit: Edit) -> None:
+        self._published = await self._final_results(edit.consumer)
+        self._versions[edit.consumer] = self._plan.consumers[edit.consumer]
+        site, names = self._nodes[f"worker-{edit.consumer}"]
+        for name in names:
+            site.kill(name)
+        for name in names:
+            site.launch(name)
+
+    async def _check_published(self, edit: Edit) -> None:
+        """A deploy neither removes a result, nor publishes a window again."""
+        await self._mesh.advance(RECOVERY_S if self._plan.driver == "link" else CROSSING_S)
+        events = await self._final_results(edit.consumer)
+        before = {event.id: event.value for event in self._published}
+        if not before.items() <= {event.id: event.value for event in events}.items():
+            self._outcome.problems.append("the deploy has changed earlier results")
+        window_of = attrgetter("device", "key", "window_start", "window_end")
+        windows = set(map(window_of, self._published))
+        if self._versions[edit.consumer].stages[-1].kind in TIME_WINDOWS and any(
+            window_of(event) in windows for event in events if event.id not in before
+        ):
+            self._outcome.problems.append("the deploy has published a window again")
+
     async def _rewind(self, rewind: Rewind) -> None:
+        if self._plan.edit:
+            await self._check_published(self._plan.edit)
         self._versions[rewind.consumer] = self._plan.consumers[rewind.consumer]
         to = "first"
         if rewind.since_s is not None:
@@ -168,7 +206,7 @@ class _Run:
                 site.kill(name)
             for name in names:
                 site.launch(name)
-            await site.command(f"consumer seek {consumer} --backward --to {to} --yes")
+            await site.command(f"consumer rewind {consumer} --since {to} --yes")
             self._outcome.rewound.add(consumer)
 
     async def _finish_rewinds(self, crossing_s: int) -> None:
@@ -242,6 +280,8 @@ class _Run:
         )
         if plan.link:
             await self._start_copy(plan.link)
+        if plan.edit:
+            await self._site_of(plan.edit.consumer).start(WITNESS)
         assert time.time_ns() < plan.start_ns
 
     async def _start_copy(self, link: Link) -> None:
@@ -317,7 +357,6 @@ class _Run:
                 "partitions": consumer.partitions,
                 "by": dict.fromkeys((source, *further)) if further else None,
             }
-        options["reset_state"] = bool(self._plan.rewinds)
         build(node.pipe(source), consumer.stages, self._input(1, site), self._input(2, site)).into(
             output_route(name), name=name, **options
         )
@@ -337,7 +376,7 @@ class _Run:
         loss, self._loss = self._loss, ""
         if plan.layout != "source":
             node = await self._mesh.until(lambda: self._field.node(reading.device))
-            route = input_route(plan, reading.side, reading.device)
+            route = input_route(plan, plan.route_side(reading), reading.device)
             if loss:
                 self._hidden.add(
                     (
@@ -370,6 +409,8 @@ class _Run:
             name = names[self._kills % len(names)]
             site.kill(name)
             site.launch(name)
+        elif fault.what == "deploy" and self._plan.edit:
+            await self._deploy(self._plan.edit)
         elif fault.what == "refill":
             self._field.wipe_broker()
         else:

@@ -254,7 +254,6 @@ class Task:
         self._outcome = outcome
         self._further = input_route(outcome.plan, 1), input_route(outcome.plan, 2)
         self._source = source
-        self._inputs = [source, *(input_route(outcome.plan, side) for side in consumer.further_sides)]
         self.output = output_route(name)
         #: the rewinds upstream that it has applied
         self._applied: dict[bytes, tuple[int, ...]] = {}
@@ -269,6 +268,7 @@ class Task:
 
     def _start(self) -> None:
         self._runs += 1
+        self._inputs = [self._source, *(self._further[side - 1] for side in self._consumer.further_sides)]
         producer = self._producers[self._partition]
         self._graph = graph = mf.Graph(
             producer=producer, incarnation=self._runs.to_bytes(8), clock=self._store.clock
@@ -296,13 +296,14 @@ class Task:
     def shed(self) -> None:
         shed_state(self._graph)
 
-    def replay(self, dice: Random) -> None:
+    def replay(self, dice: Random, end: int | None = None) -> None:
         """Read the store, with the knowledge of its writers that a new consumer has."""
         entries = [entry for _, entry in self._store.entries if entry.given in self._inputs and entry.events]
         routes = {entry.route: entry for entry in entries}.values()
         set_storage_time(self._graph, self._store.entries[0][0] if entries else 1)
+        is_edited = self._outcome.plan.edit is not None
         for entry in routes:
-            self._push(entry, Report().unread(0, entry.device is None).encode(), STORE_PRODUCER)
+            self._push(entry, Report().unread(0, entry.device is None or is_edited).encode(), STORE_PRODUCER)
         last = {
             (entry.route, entry.producer): (ns, entry)
             for ns, entry in self._store.entries
@@ -310,7 +311,18 @@ class Task:
         }
         for stored_ns, entry in last.values():
             self._push(entry, Report().stored(stored_ns).encode(), entry.producer)
-        self.read(dice)
+        end = len(self._store.entries) if end is None else end
+        for place in sorted(dice.choices(range(end + 1), k=4)) if is_edited else ():
+            self.read(dice, place)
+            for entry in routes:
+                has_union = self._consumer.stages[0].kind == "union"
+                group = [own.route for own in routes if has_union and own.device == entry.device] or [
+                    entry.route
+                ]
+                ahead = (own for _, own in self._store.entries[place:end] if own.route in group)
+                since_ns = min((event.time for own in ahead for event in own.events), default=None)
+                self._push(entry, Report().unread(since_ns, True).encode(), STORE_PRODUCER)
+        self.read(dice, end)
         for entry in routes:
             self._push(entry, Report().unread(None, False).encode(), STORE_PRODUCER)
         self.commit()
@@ -323,9 +335,10 @@ class Task:
         store = self._store
         producers = {entry.producer for _, entry in store.entries if entry.given in self._inputs}
         times = [ns for p in producers for ns in store.rewinds.get(p, ())[len(self._applied.get(p, ())) :]]
-        if times:
+        if times or self._outcome.plan.edit:
             self.read(dice)
             self.commit()
+        if times:
             since_ns = max(ALL_TIMES, min(since_ns, min(times) - lookahead_ns(self._graph)))
         if since_ns == NEVER:
             return
@@ -335,7 +348,7 @@ class Task:
         self._consumer = consumer or self._consumer
         self._since_ns = since_ns
         self.kill()
-        self.read(dice, passed)
+        (self.replay if self._outcome.plan.edit else self.read)(dice, passed)
         self.commit()
         self._since_ns = None
         self._epoch += 1
@@ -497,6 +510,8 @@ class _Run:
             self._rewinds.append(step)
         elif isinstance(step, Reading):
             self._publish(step)
+        elif step.what == "deploy" and (edit := self._plan.edit):
+            self._rewinds.append(Rewind(step.at_s, edit.consumer, edit.old_stages, step.at_s))
         elif step.what == "refill":
             self._refilled_ns = self._clock.wall_ns
         elif tasks := self._workers.get(step.who):
@@ -514,7 +529,8 @@ class _Run:
             return
         writer = self._devices[reading.device]
         time_ns = writer.now_ns if reading.time_s is None else plan.time_ns(reading.time_s)
-        routes = input_route(plan, reading.side), input_route(plan, reading.side, reading.device)
+        side = plan.route_side(reading)
+        routes = input_route(plan, side), input_route(plan, side, reading.device)
         entry = Entry(*routes, reading.device if plan.layout == "fleet" else None, writer.producer, [])
         age = plan.ages[reading.device] if reading.side < 2 else "unbounded"
         writer.publish(

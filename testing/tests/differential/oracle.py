@@ -47,6 +47,8 @@ class Stage:
     expire_s: int = 0
     #: whether it uses a Python function instead of an expression or an aggregate
     in_python: bool = False
+    #: the number of fields if a window computes a record, of which it passes on the first
+    fields: int = 0
 
     def __repr__(self) -> str:
         settings = (f"{name}={value}" for name, value in vars(self).items() if value and name != "kind")
@@ -96,7 +98,7 @@ def results(stages: Iterable[Stage], rows: Sequence[Row], right: Sequence[Row]) 
             rows = list(_pairs(stage, rows, right))
         elif stage.kind == "lookup":
             rows = [row._replace(value=row.value + tariff(row.key)) for row in rows]
-        elif stage.kind not in ("check", "handler"):
+        elif stage.kind not in ("check", "handler", "union"):
             rows = [result for of_key in _by_key(rows) for result in _KEYED[stage.kind](stage, of_key)]
     return list(rows)
 

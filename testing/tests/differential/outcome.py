@@ -89,6 +89,9 @@ class Outcome:
 
     def differences(self) -> list[str]:
         names = [name for name in self.stored if name not in (BILLS, BILLS_COPY)]
+        if self.plan.edit:
+            # It is never rewound.
+            names.remove(PROMPT)
         return [
             *self.problems,
             *(f"{name}: {text}" for name in names for text in self._differences(name)),
@@ -174,7 +177,8 @@ class Outcome:
         is_reported = not self.late.isdisjoint(reporters)
         has_dead_letter = any(gap.cause == "dead_letter" for gap in self.gaps.get(name, ()))
         late: list[Span] = []
-        if (is_reported or has_dead_letter) and (name != REPLAY or follows_store(stages)):
+        is_replayed = name == REPLAY or plan.edit is not None
+        if (is_reported or has_dead_letter) and (not is_replayed or follows_store(stages)):
             readings = unannounced if is_reported else unannounced_failures
             late = affected(plan, stages, readings(plan, stages))
         late += gaps if is_reported and plan.loss == "step clock" else []
@@ -193,7 +197,9 @@ class Outcome:
             return not self._is_in(exempt, row) and not may_be_too_early(plan, stages, _device(row))
 
         def is_unexplained(row: Row) -> bool:
-            return not (row[:3] in marked or any(_covers(gap, row) for gap in self.gaps.get(name, ())))
+            return bool(plan.edit) or not (
+                row[:3] in marked or any(_covers(gap, row) for gap in self.gaps.get(name, ()))
+            )
 
         # A provisional result has no final one if all its input has moved to another key.
         is_moving = len(stages) > 2 and stages[-3].kind in TIME_WINDOWS and stages[-2].by == "parity"

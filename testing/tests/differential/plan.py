@@ -90,7 +90,7 @@ class Reading(NamedTuple):
 
 class Fault(NamedTuple):
     at_s: int
-    #: `disconnect`, `reconnect`, `kill`, `refill`, `image`, or one of `LOSSES`
+    #: `disconnect`, `reconnect`, `kill`, `refill`, `image`, `deploy`, or one of `LOSSES`
     what: str
     #: a device, `broker`, `link`, `worker-N` for what runs the consumer with this number, or a part of `Link`
     who: str
@@ -106,7 +106,7 @@ class Consumer(NamedTuple):
     @property
     def further_sides(self) -> list[int]:
         kinds = {stage.kind for stage in self.stages}
-        return [side for side, kind in ((1, "join"), (2, "lookup")) if kind in kinds]
+        return [side for side, kind in ((1, "join"), (1, "union"), (2, "lookup")) if kind in kinds]
 
     @property
     def is_handler(self) -> bool:
@@ -121,6 +121,15 @@ class Rewind(NamedTuple):
     wrong_stages: tuple[Stage, ...]
     #: the time of the seek, or None for the first event
     since_s: int | None
+
+
+class Edit(NamedTuple):
+    """A consumer has other stages until the fault `deploy`."""
+
+    kind: str
+    consumer: int
+    old_stages: tuple[Stage, ...]
+    has_backfill: bool = False
 
 
 class Link(NamedTuple):
@@ -164,6 +173,7 @@ class Plan:
     close_s: int
     rewinds: tuple[Rewind, ...] = ()
     link: Link | None = None
+    edit: Edit | None = None
 
     @property
     def stages(self) -> tuple[Stage, ...]:
@@ -200,8 +210,14 @@ class Plan:
 
     def first_version(self, number: int) -> Consumer:
         """Return a consumer as it is deployed at the start."""
+        if self.edit and self.edit.consumer == number:
+            return self.consumers[number]._replace(stages=self.edit.old_stages)
         wrong = (rewind.wrong_stages for rewind in self.rewinds if rewind.consumer == number)
         return self.consumers[number]._replace(stages=next(wrong, self.consumers[number].stages))
+
+    def route_side(self, reading: Reading) -> int:
+        """Return the side whose route has a reading. One device writes the second input of a union."""
+        return reading.side or int(self.stages[0].kind == "union" and reading.device == VICTIM)
 
     def time_ns(self, seconds: int) -> int:
         return self.start_ns + seconds * SECOND
@@ -216,7 +232,7 @@ class Plan:
             )
             for consumer in self.consumers
         )
-        further = "".join(f"; {part}" for part in (*self.rewinds, self.link) if part)
+        further = "".join(f"; {part}" for part in (*self.rewinds, self.link, self.edit) if part)
         clocks = ", ".join(f"{clock} ({self.ages[device]})" for device, clock in self.clocks.items())
         return (
             f"{self.driver}, {self.layout}, {self.loss or 'no loss'}, clocks {clocks}: {consumers}{further}"

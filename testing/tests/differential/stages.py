@@ -65,7 +65,9 @@ def build(
     for stage in _with_choices(stages):
         if stage.aggregate:
             reduce = AGGREGATES[stage.aggregate] if stage.in_python else _NATIVE[stage.aggregate]
-            pipe = pipe.window(aggregate=reduce, **_window_options(stage))
+            record: Any = dict([("first", reduce), ("second", mf.count())][: stage.fields])
+            pipe = pipe.window(aggregate=record or reduce, **_window_options(stage))
+            pipe = pipe.map(mf.field("first")) if record else pipe
             pipe = pipe.map(mf.value * 1.0) if stage.aggregate == "count" else pipe
             pipe = pipe.map(whole) if stage.aggregate == "time_weighted_mean" else pipe
         elif stage.kind in ("debounce", "throttle", "sample", "coalesce_latest"):
@@ -77,6 +79,8 @@ def build(
         elif stage.kind == "join":
             combine = mf.value[0] + mf.value[1] * 100
             pipe = pipe.interval_join(right, f"{stage.span}s", combine, **_time_options(stage))
+        elif stage.kind == "union":
+            pipe = pipe.union(right)
         elif stage.kind == "lookup":
             pipe = pipe.lookup_join(table, mf.value[0] + mf.value[1], missing="wait", wait="8d")
         elif stage.kind == "key_by":

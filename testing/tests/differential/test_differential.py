@@ -10,6 +10,7 @@ import pytest
 
 from testing.tests.differential import oracle
 from testing.tests.differential.check import differences, report
+from testing.tests.differential.edit_plan import EDITS, with_edits
 from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
@@ -56,6 +57,26 @@ def test_a_copy_behind_a_link_agrees_with_the_oracle_and_with_its_original(
     seed: int, with_rewinds: bool
 ) -> None:
     check(seed, in_mesh=True, with_rewinds=with_rewinds, has_link=True)
+
+
+@pytest.mark.seeds(range(20, 32), new=100)
+def test_a_rewind_after_an_edit_and_a_backfill_agrees_with_the_oracle(seed: int) -> None:
+    plan = with_edits(draw_plan(seed, in_mesh=False, with_rewinds=True))
+    if found := differences(plan):
+        pytest.fail(report(plan, found), pytrace=False)
+
+
+@pytest.mark.seeds([1], new=30)
+def test_a_deploy_in_a_mesh_keeps_its_results_until_the_rewind(seed: int) -> None:
+    plan = with_edits(draw_plan(seed, in_mesh=True, with_rewinds=True))
+    if found := differences(plan):
+        pytest.fail(report(plan, found), pytrace=False)
+
+
+def test_the_seeds_draw_every_edit_and_a_backfill() -> None:
+    edits = [with_edits(draw_plan(seed, in_mesh=False, with_rewinds=True)).edit for seed in range(20, 32)]
+    assert {edit.kind for edit in edits if edit} == set(EDITS)
+    assert any(edit.has_backfill for edit in edits if edit)
 
 
 def test_a_replay_of_a_left_join_ends_although_neither_input_has_a_writer_left() -> None:

@@ -39,8 +39,9 @@ class ConsumerCommands:
         """:param check: False if other troubles may make it fail"""
         command = Command(self._mesh.elapsed_s, consumer, action)
         self._history.commands.append(command)
-        options = {"redrive": "", "seek": " --to first --yes"}.get(action, " --yes")
-        result = await self._mesh.command(f"consumer {action} {consumer}{options}", check=check)
+        options = "" if action == "redrive" else " --yes"
+        verb = "rewind" if action == "seek" else action
+        result = await self._mesh.command(f"consumer {verb} {consumer}{options}", check=check)
         command.is_confirmed = result.code == 0
 
     async def rewind(self, consumer: str, time_ns: int) -> None:
@@ -49,7 +50,7 @@ class ConsumerCommands:
         command = Command(self._mesh.elapsed_s, consumer, "rewind", time_ns=seconds * 10**9)
         self._history.commands.append(command)
         to = datetime.fromtimestamp(seconds, UTC).isoformat()
-        result = await self._mesh.command(f"consumer seek {consumer} --backward --to {to} --yes", check=False)
+        result = await self._mesh.command(f"consumer rewind {consumer} --since {to} --yes", check=False)
         command.is_confirmed = result.code == 0
 
     async def look_at_dead_letters(self, consumer: str) -> int:

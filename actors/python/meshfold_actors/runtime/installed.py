@@ -444,6 +444,9 @@ class InstalledActor(Background):
         settings = msgspec.to_builtins(
             self.member.actor.config, enc_hook=lambda given: type(given).__name__, str_keys=True
         )
+        for name in settings or ():
+            if isinstance(getattr(self.member.actor.config, str(name), None), set | frozenset):
+                settings[name] = sorted(settings[name], key=repr)
         for name in _ADDED_SETTINGS.get(self.member.spec.use, ()):
             if settings[name] is None:
                 del settings[name]

@@ -85,7 +85,7 @@ class Installation:
         if not plan.has_consumer:
             return
         declare = self._node.pipeline(
-            plan.consumer_name, retry=plan.retry, since=plan.since, failover=plan.failover, reset_state=True
+            plan.consumer_name, retry=plan.retry, since=plan.since, failover=plan.failover
         )
         self._actors = await asyncio.to_thread(declare, plan.install)
         try:

@@ -31,7 +31,7 @@ from meshfold_connectors.gateway.referenced_files import Bundle, ReferencedFiles
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks
-from meshfold_core.kernel.kernel import set_hooks
+from meshfold_core.kernel.kernel import hooks_of, set_hooks
 from meshfold_core.model.clocks import ManualClock
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.position import consumer_start
@@ -355,6 +355,8 @@ class Plan:
 
     def install(self, graph: Graph) -> None:
         """Install the actors and their connections with routes. It is the function of the consumer."""
+        if (hooks := hooks_of(graph)) is not None:
+            hooks.accepts_state_loss = True
         net, pairs = self.declare(graph)
         for source, sink in pairs:
             graph.connect(source, sink)

@@ -49,6 +49,8 @@ class ConsumerHooks:
 
     def __init__(self, retry: Retry) -> None:
         self.retry = retry
+        #: set by a gateway, whose revisions may discard state that cannot be rebuilt
+        self.accepts_state_loss = False
         #: start the actors of a network, and fail its byte streams so that their ticks end
         self.starts: list[Callable[[], None]] = []
         self.interrupts: list[Callable[[], None]] = []

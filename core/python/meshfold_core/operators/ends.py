@@ -34,7 +34,6 @@ class ConsumerArguments(TypedDict, total=False):
     by_version: int
     lease: Duration
     state_bytes: int | None
-    reset_state: bool
 
 
 @dataclass(frozen=True, slots=True)

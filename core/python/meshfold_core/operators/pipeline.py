@@ -416,7 +416,7 @@ class Pipeline(Generic[T, End]):
         :param others: routes whose values have the type of this pipeline's. They skip the earlier stages
         :raises WiringError: if an argument is not a route
         """
-        given: tuple[object, ...] = others
+        given = cast("tuple[object, ...]", others)
         if not all(isinstance(other, RouteBase) for other in given):
             raise WiringError(
                 "union() takes routes",
@@ -1481,7 +1481,7 @@ class Pipeline(Generic[T, End]):
         :param name: the display name, which on a node is also the consumer's name. The default is derived
             from the routes
         :param options: only on a node, with a durable input: `retry`, `since`, `failover`, `partitions`,
-            `by`, `by_version`, `lease`, `state_bytes` and `reset_state`, as for `Node.pipeline`
+            `by`, `by_version`, `lease` and `state_bytes`, as for `Node.pipeline`
         :raises WiringError: if it would create a cycle, a stage has invalid settings, an option does not
             apply, or named aggregates do not match the fields of `sink`
         """

@@ -132,6 +132,8 @@ pub(in crate::operator) struct Clock {
     pub(in crate::operator) horizon: i64,
     /// Whether its results are the same however long it waits, so that a key can wait for unread writers in a replay.
     pub(in crate::operator) waits_for_unread: bool,
+    /// Whether the program takes the late items, which are then late in a replay, too.
+    pub(in crate::operator) has_late_route: bool,
 }
 
 impl Clock {
@@ -166,6 +168,7 @@ impl Clock {
             lookback: LOOKBACK_DEFAULT,
             fires_early: settings.early,
             waits_for_unread: false,
+            has_late_route: false,
             horizon: 0,
             passes: settings.pass_every.map(|ns| Beat::exactly(ns, 0)),
         })

@@ -290,7 +290,7 @@ impl Watermarks {
         }
     }
 
-    /// Return the origin that stands for the unread events of a route, if they have several writers.
+    /// Return the origin that stands for the unread events of a route, if each of its keys has to wait for them.
     pub(super) fn unread_of(&self, port: usize, route: Tag) -> Option<u64> {
         let id = OriginId::remote(route, STORE, 1);
         self.numbers.get(&(port, id)).copied()

@@ -494,6 +494,10 @@ impl<S: Shape> Operator for Windowed<S> {
         }
     }
 
+    fn connect_side(&mut self) {
+        self.watermarks.clock.has_late_route = true;
+    }
+
     fn sides(&self) -> &'static [&'static str] {
         &["late"]
     }

@@ -1,4 +1,4 @@
-"""Predicts which actors of a gateway `reset_state` rebuilds, without a node."""
+"""Predicts which actors of a gateway a revision rebuilds, without a node."""
 
 from __future__ import annotations
 

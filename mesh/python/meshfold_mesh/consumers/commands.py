@@ -79,7 +79,7 @@ class AppliedCommands(msgspec.Struct, array_like=True):
         ]
 
     def update_skip_rules(self, command: ConsumerCommand, processed: ReaderOffset | None = None) -> None:
-        """Apply a seek or a reset to the skip rules.
+        """Apply a seek or a rewind to the skip rules.
 
         :param processed: the offset of a stateless task, which need not read earlier events again
         """
@@ -120,14 +120,12 @@ def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[Inp
     return counts
 
 
-def moved(offset: ReaderOffset, command: ConsumerCommand) -> ReaderOffset | None:
-    """Return the offset after a command, or None for the offset of a new consumer.
+def moved(offset: ReaderOffset, command: ConsumerCommand) -> ReaderOffset:
+    """Return the offset after a command.
 
     A forward seek never moves back. A seek to an event time also needs a `SkipRule`.
     """
-    if command.action == "reset":
-        return None
-    if command.action == "seek_backward":
+    if not command.is_forward:
         return ReaderOffset(missed=offset.missed)
     if command.time_ns is not None or command.end_ns <= max(
         offset.stream_offset.time_ns, offset.since_ns or 0

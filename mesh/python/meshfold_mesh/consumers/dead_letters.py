@@ -290,7 +290,7 @@ class DeadLetters:
     def _skip_unfetched(self, event: Event[Any], reason: str) -> None:
         earlier = sum(letter.events for letter in self.find([_UNFETCHED]))
         summary = (
-            "events without their payloads were skipped, and cannot be redriven: seek the consumer to read"
+            "events without their payloads were skipped, and cannot be redriven: rewind the consumer to read"
             f" them again. The last was {event.id}: {reason}"
         )
         self.add_without_event(_UNFETCHED, event.route, summary, events=earlier + 1)
@@ -440,7 +440,7 @@ class DeadLetters:
                 self.on_removed(letter, removal)
 
     def remove_those_of(self, events: Sequence[Event[Any]]) -> None:
-        """Remove the dead letters of events that are read again after a backward seek.
+        """Remove the dead letters of events that are read again after a rewind.
 
         The events must be from one producer, and in order.
         """

@@ -25,6 +25,7 @@ _UNREPORTED: Final = ("before_start", "tainted")
 _GIVEN_UP: Final = ("offline", "behind")
 #: Such a gap cannot occur twice, but a pipeline upstream states it again when a rewind replays it.
 _RESTATED: Final = ("retired", "repeat", "clock_step")
+_KEPT: Final = "kept"
 
 
 class _Record(msgspec.Struct, array_like=True):
@@ -92,6 +93,27 @@ class GapRecords(msgspec.Struct, array_like=True):
         self.records = {name: record for name, record in self.records.items() if record.since_ns < since_ns}
         for record in self.records.values():
             record.until_ns = min(record.until_ns, since_ns - 1)
+
+    def keep_late(self, since_ns: int, expired_ns: int) -> list[tuple[int, int]]:
+        """Return the times of the late events from a time on. No rewind corrects those that have expired."""
+        late = [own for own in self.records.values() if own.cause == "late" and own.until_ns >= since_ns]
+        for record in late:
+            record.cause = _KEPT if record.seen_ns <= expired_ns else record.cause
+        return [(record.since_ns, record.until_ns) for record in late]
+
+    def remove_late(self, since_ns: int, until_ns: int) -> None:
+        """Stop reporting the late events from one time to before another."""
+        for name, own in list(self.records.items()):
+            if own.cause == "late" and since_ns <= own.since_ns and own.until_ns < until_ns:
+                del self.records[name]
+
+    def add_kept(self, route: str, since_ns: int, until_ns: int, now_ns: int) -> None:
+        """Record a window on an output that a rewind could not correct."""
+        new = _Record(_KEPT, route, max(0, since_ns), max(0, until_ns), now_ns)
+        name = f"{_KEPT} {route}".encode()
+        known = self.records.get(name, new)
+        new.since_ns, new.until_ns = min(new.since_ns, known.since_ns), max(new.until_ns, known.until_ns)
+        self.records[name] = new
 
     def accept(self, is_selected: Callable[[str], bool]) -> bool:
         """Stop reporting the gaps on some routes. Return whether there were any."""

@@ -205,7 +205,7 @@ class Registration:
             self._scope.report(
                 subject,
                 f"readers skip the results of the consumer {request.name}, because a retired node may have"
-                f" damaged its checkpoint; to repair it: `meshfold consumer seek {request.name} --to first`",
+                f" damaged its checkpoint; to repair it: `meshfold consumer rewind {request.name}`",
             )
         else:
             self._scope.clear(subject)

@@ -14,7 +14,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple, Self
 
+import msgspec
+
 from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError
 from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
@@ -98,12 +101,12 @@ class TaskDefinition(ABC):
     state_bytes: int
     #: The partitioner of the consumer, if the task is a partition.
     partitioner: Partitioner | None = None
-    #: whether it has a state besides its offset and dead letters,
-    #: and whether that may be dropped if its keys change
+    #: whether it has a state besides its offset and dead letters
     has_state = False
-    resets_state = False
-    #: whether its state depends only on its stored inputs
-    is_replayable = False
+    #: differs between programs that cannot use each other's state
+    version = b""
+    #: called before a rebuild; see `Reassignment.admit_rebuild`
+    admit_rebuild: Callable[[], object] = int
 
     @abstractmethod
     def open(self, context: RunContext, checkpoints: Checkpoints) -> AbstractAsyncContextManager[TaskRunner]:
@@ -122,11 +125,27 @@ class TaskDefinition(ABC):
         """Return the entries of `Consumer.counters` that cover only this process."""
         return {}
 
-    def salvage(self, context: RunContext, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+    def salvaged_offset(self, saved: Mapping[str, bytes], rewind: ConsumerCommand) -> ReaderOffset | None:
+        """Return the offset of a checkpoint or, if that is unreadable, the end of the input at a rewind."""
+        try:
+            return self.offset(saved)
+        except (MeshfoldError, msgspec.MsgspecError):
+            return ReaderOffset(since_ns=rewind.end_ns)
+
+    def salvage(
+        self, context: RunContext, saved: Mapping[str, bytes], rewind: ConsumerCommand
+    ) -> dict[str, bytes]:
         """Return the parts that replace a checkpoint which cannot be restored."""
         return {}
 
     # For a `Handover`
+
+    async def require_rebuildable(self, context: RunContext, change: str) -> None:
+        """Raise `WiringError` if a rebuild of all its state would lose some, and no rewind accepts that.
+
+        :param change: why it has to be rebuilt
+        """
+        return
 
     def renamed(self, task: str) -> Self:
         """Return another task of its consumer, only for the following methods."""
@@ -236,7 +255,7 @@ class TaskRunner(ABC):
     def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """Deliver dead letters again. Return those that it can use.
 
-        :raises WiringError: while a pipeline reads events again after a backward seek
+        :raises WiringError: while a pipeline reads events again after a rewind
         """
 
     @abstractmethod

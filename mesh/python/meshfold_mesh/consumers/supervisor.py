@@ -23,7 +23,7 @@ from meshfold_core.errors import (
 from meshfold_core.logs import get_logger
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.registration import Registration
-from meshfold_mesh.consumers.repair import discard_if_requested, is_repairable
+from meshfold_mesh.consumers.repair import discard_if_requested, is_repairable, is_state_loss
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 
 __all__ = ("WAIT_S", "TaskSupervisor", "is_transient")
@@ -149,6 +149,7 @@ class TaskSupervisor(ABC):
                     _log.info("%s", error)
                     await asyncio.sleep(RESTART_S)
                 except MeshfoldError as error:
+                    self.awaits_repair |= is_state_loss(error)
                     pause_s = self._backoff_after(error)
                     self._report_failure(error, pause_s)
                     await asyncio.sleep(pause_s)
@@ -168,9 +169,9 @@ class TaskSupervisor(ABC):
         """Describe the error of the last attempt."""
         name = self.definition.name
         text = f"the consumer {name.text} cannot run: {error}"
-        if self.awaits_repair and not isinstance(error, UnsupportedFormat):
+        if self.awaits_repair and not (isinstance(error, UnsupportedFormat) or is_state_loss(error)):
             text += (
-                f"; to discard its offset, state and dead letters: `meshfold consumer reset {name.consumer}`"
+                f"; to discard its offset, state and dead letters: `meshfold consumer rewind {name.consumer}`"
             )
         return text
 

@@ -644,11 +644,12 @@ class DurableLog:
         input_time: Callable[[Batch], int],
         *,
         own: bool,
+        since_ns: int = 0,
     ) -> StoredTimes:
         """Read the event times that are stored after an offset, which it changes. See `StoredTimes.read`."""
         reader = self.follow(routes, offset, own=own, counts_rejections=False)
         return await StoredTimes.read(
-            reader, self._me.clock.now_ms() * 10**6, lambda: self.policy_sync.is_online, input_time
+            reader, self._me.clock.now_ms() * 10**6, lambda: self.policy_sync.is_online, input_time, since_ns
         )
 
     def batches(

@@ -18,7 +18,7 @@ from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.log.writing.writer import RouteWriter
 from meshfold_mesh.member.this_node import ThisNode
 
-__all__ = ("RECENT_NS", "EarlierRuns")
+__all__ = ("QUERY_S", "RECENT_NS", "EarlierRuns")
 
 #: Seconds for which a query may make no progress, and between two queries.
 QUERY_S: Final = 30.0

@@ -701,7 +701,6 @@ class Node:
         outputs: Iterable[Route[Any]] | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
-        reset_state: bool = False,
     ) -> Callable[[Build], Consumer]:
         """Run several pipelines or actors as one consumer with one checkpoint: `@node.pipeline("alarms")`.
 
@@ -711,6 +710,9 @@ class Node:
         Durable inputs are read in the order in which the broker stored them. The offset, state, dead letters
         and outputs are committed atomically, and outputs are sent only after the commit. Downstream consumers
         therefore see each output exactly once. Other side effects of your functions can be repeated.
+
+        A new version rebuilds the state that is missing or does not fit from the stored input, and repeats no
+        result. If that would lose state, the consumer fails with an error that names the rewind to accept it.
 
         The graph may also read live and `latest` routes, for example as a lookup table, and publish on such
         routes. Live events are delivered at most once. If the node has replicas, only one of them at a time
@@ -735,7 +737,7 @@ class Node:
             a new version of your program changes this option, the checkpoint is migrated
         :param partitions: divide the keys into 1 to 64 partitions, which are balanced across the nodes that
             declare this name. Implies `failover`. Events with the same key reach the same partition, in
-            order. Changing the number requires `reset_state=True`
+            order. Changing the number rebuilds the state
         :param by: the partition key: an expression, or a function of the value that returns a string or an
             integer. It must give the same result on every node. An event for which it gives no key becomes a
             dead letter. Defaults to the key of the event, and events without a key then share one partition,
@@ -750,10 +752,6 @@ class Node:
             to 60 seconds
         :param state_bytes: with failover, the maximum size of one checkpoint including its outputs, from 1 to
             60 MiB. Defaults to 16 MiB. The broker stores up to four times this amount
-        :param reset_state: discard the saved state of operators that have changed in this version, and
-            rebuild it from the retained input without publishing. Results that depend on expired input are
-            tainted STATE_PARTIAL. A `window` actor is also rebuilt if it is new, or its input has changed.
-            Without it, the consumer fails with an error that names those operators
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name
         :raises WiringError: if an option is invalid; if the name is already in use on this node; if the
@@ -778,7 +776,7 @@ class Node:
         )
 
         def declare(build: Build) -> Consumer:
-            wiring = OperatorWiring.of(name, build, outputs, reset_state=reset_state)
+            wiring = OperatorWiring.of(name, build, outputs)
             if not wiring.is_in_memory:
                 return self._consumers.pipeline(options, pipeline_tasks(options, wiring, by))
             given: ConsumerArguments = {
@@ -788,7 +786,6 @@ class Node:
                 "partitions": partitions,
                 "by": by,
                 "state_bytes": state_bytes,
-                "reset_state": reset_state,
             }
             if lease != LEASE_S:
                 given["lease"] = lease
@@ -810,7 +807,6 @@ class Node:
         since: Position | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
-        reset_state: bool = False,
     ) -> MeshJoinPlan:
         """Choose a strategy for joining two durable routes, as `graph.shapes.plan_join` does for local ones.
 
@@ -830,7 +826,7 @@ class Node:
             state_bytes=state_bytes,
         )
         start = partial(self._consumers.pipeline, options)
-        return MeshJoinPlan(options, left, right, within, start, reset_state=reset_state)
+        return MeshJoinPlan(options, left, right, within, start)
 
     def queue(
         self,

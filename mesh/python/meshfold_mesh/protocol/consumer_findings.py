@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
-from meshfold_mesh.protocol.consumers import ListedTask
+from meshfold_mesh.protocol.consumers import ListedTask, command_name
 from meshfold_mesh.protocol.problem import LISTED_MAX, Problem, ProblemKind
 
 __all__ = ("consumer_findings",)
@@ -61,7 +61,8 @@ def _overdue(task: ListedTask) -> Problem:
         task.node,
         f"command of {task.name}",
         (
-            f"{task.node}: the consumer {task.name} runs, but its command {task.command.action} has"
+            f"{task.node}: the consumer {task.name} runs, but its command "
+            f"{command_name(task.command.action)} has"
             " been pending"
             " for more than a minute"
         ),

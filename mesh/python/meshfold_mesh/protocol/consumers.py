@@ -1,7 +1,7 @@
 """The messages about consumers that nodes, voters and commands exchange.
 
 Each task reports its progress to the voters, so that it can be listed while it is not running. The voters
-also hold a skip, seek or reset command until a checkpoint of the task includes its effect. Dead letters are
+also hold a skip, seek or rewind command until a checkpoint of the task includes its effect. Dead letters are
 stored in the checkpoint, so only a running task can respond to queries about them.
 """
 
@@ -81,6 +81,7 @@ __all__ = (
     "SyncTask",
     "TaskPage",
     "TaskProgress",
+    "command_name",
     "task_label",
 )
 
@@ -95,9 +96,15 @@ OUTPUTS_MAX: Final = 64
 RETRYING: Final = "retrying"
 
 ConsumerKind: TypeAlias = Literal["handler", "pipeline", "sink", "queue"]
+#: `seek_backward` is a rewind, and so is a `reset` that release 0.4 has stored.
 SeekAction: TypeAlias = Literal["skip", "seek_forward", "seek_backward", "reset"]
 _Id = Annotated[str, msgspec.Meta(max_length=64)]
 _Task = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9]{1,16}\Z")]
+
+
+def command_name(action: SeekAction) -> str:
+    """Return the name of an action on the command line."""
+    return {"skip": "skip", "seek_forward": "seek"}.get(action, "rewind")
 
 
 def task_label(name: str, task: str) -> str:
@@ -147,7 +154,7 @@ class ConsumerCommand(Record, frozen=True):
     at_ms: Count = 0
     #: the event time of a seek. None means the first stored event or, for a forward seek, the end
     time_ns: Count | None = None
-    #: for a backward seek: whether a rewind upstream is its cause. The task then only corrects what depends
+    #: for a rewind: whether a rewind upstream is its cause. The task then only corrects what depends
     #: on superseded results
     is_downstream: bool = False
     #: when the newest input was stored that the task cannot read again; 0 if it can read all

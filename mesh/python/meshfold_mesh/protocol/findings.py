@@ -262,7 +262,7 @@ def _of_task_losses(report: Report) -> Iterator[Problem]:
             yield Problem(ProblemKind.TASKS, name, task, text, fix, "warning")
         if "invalid" in row.recent_losses and (invalid := counters["invalid"]):
             text = f"{name}: {task}: invalid values skipped beyond their producers' budgets: {invalid}"
-            fix = "they stay in the route: to read them with a corrected type, use `meshfold consumer seek`"
+            fix = "they stay in the route: to read them with a corrected type, use `meshfold consumer rewind`"
             yield Problem(ProblemKind.TASKS, name, f"{task} invalid", text, fix, "warning")
         if "reordered" in row.recent_losses and (reordered := counters["reordered"]):
             text = (

@@ -12,7 +12,7 @@ from meshfold_mesh.protocol.call import Count, Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 
-__all__ = ("LATE_FIX", "ROUTES_NAMED_MAX", "TaskGaps", "gap_problem", "seek_command")
+__all__ = ("LATE_FIX", "ROUTES_NAMED_MAX", "TaskGaps", "gap_problem", "rewind_command", "time_text")
 
 ROUTES_NAMED_MAX: Final = 4
 LATE_FIX: Final = "if their producer publishes out of order, correct its clock or increase `out_of_orderness`"
@@ -22,10 +22,7 @@ _CAUSES: Final = {
         "events expired or were lost before {consumer} had read them",
         "if they expired, increase the retention, or reduce the lag that `meshfold consumer ls` shows",
     ),
-    "late": (
-        "events dropped as late, after their results were final",
-        f"{LATE_FIX}, or a rewind drops them again",
-    ),
+    "late": ("events dropped as late, after their results were final", LATE_FIX),
     "late_version": ("a version of a table came after events that it may apply to", ""),
     "dead_letter": ("events became dead letters", "fix their cause first, or a rewind fails for them again"),
     "dropped": ("a stage dropped events without a table row, or beyond `items_max`", ""),
@@ -42,13 +39,17 @@ _CAUSES: Final = {
     ),
     "behind": ("the event times of a producer were further behind than results wait", "check its clock"),
     "retired": ("a producer was retired, and may have had events left to send", ""),
+    "kept": (
+        "a rewind could not correct results for their late events, because other input of them has expired",
+        "",
+    ),
     "rebuild": (
         "a state was rebuilt without some of its input",
-        "if that input is still stored, a backward seek rebuilds the state with it",
+        "if that input is still stored, a rewind rebuilds the state with it",
     ),
 }
 #: The causes whose events may be in the store.
-_REPAIRABLE: Final = _CAUSES.keys() - {"source", "clock_step", "repeat", "rebuild"}
+_REPAIRABLE: Final = _CAUSES.keys() - {"source", "clock_step", "repeat", "kept", "rebuild"}
 
 
 class TaskGaps(Record, frozen=True):
@@ -63,17 +64,18 @@ class TaskGaps(Record, frozen=True):
     rewind_ns: Count | None = None
 
 
-def _time_text(time_ns: int) -> str:
+def time_text(time_ns: int) -> str:
+    """Return a time as commands take it, rounded down to a second."""
     return datetime.fromtimestamp(max(0, time_ns) // 10**9, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def seek_command(consumer: str, since_ns: int, node: str) -> str:
+def rewind_command(consumer: str, since_ns: int, node: str) -> str:
     """Return the command line that recomputes the results from an event time on.
 
     :param node: the node that has the checkpoint, or an empty string with failover
     """
-    target = f"{_time_text(since_ns)} --backward" if since_ns > 0 else "first"
-    return f"meshfold consumer seek {consumer} --to {target}" + (f" --node {node}" if node else "")
+    since = f" --since {time_text(since_ns)}" if since_ns > 0 else ""
+    return f"meshfold consumer rewind {consumer}{since}" + (f" --node {node}" if node else "")
 
 
 def gap_problem(
@@ -91,7 +93,7 @@ def gap_problem(
     fixes = [_CAUSES[cause][1] for cause in causes]
     rewinds = [task.rewind_ns for task in tasks if task.rewind_ns is not None]
     if rewinds and not _REPAIRABLE.isdisjoint(causes):
-        command = seek_command(consumer, min(rewinds), "" if failover else node)
+        command = rewind_command(consumer, min(rewinds), "" if failover else node)
         fixes.append(f"to recompute the results from what is stored, run `{command}`")
     fixes.append("to accept the gaps, run `meshfold route purge --lost`")
     text = f"{node}: the consumer {consumer} has gaps{_where(tasks)}: {what}"
@@ -105,6 +107,6 @@ def _where(tasks: Sequence[TaskGaps]) -> str:
     text = f" in {', '.join(routes[:ROUTES_NAMED_MAX])}" if routes else ""
     text += " and others" if len(routes) > ROUTES_NAMED_MAX else ""
     if since_ns := min(task.since_ns for task in tasks):
-        text += f" from {_time_text(since_ns)}"
+        text += f" from {time_text(since_ns)}"
     ends = [task.until_ns for task in tasks if task.until_ns is not None]
-    return f"{text} up to {_time_text(max(ends))}" if len(ends) == len(tasks) else text
+    return f"{text} up to {time_text(max(ends))}" if len(ends) == len(tasks) else text

@@ -26,6 +26,7 @@ from meshfold_mesh.protocol.consumers import (
     ListedTask,
     QueueDetails,
     SeekAction,
+    command_name,
     task_label,
 )
 from meshfold_ops.cli.confirmation import Yes, confirm
@@ -60,6 +61,7 @@ Events = Annotated[
     list[str] | None, typer.Option("--event", help="event id of a dead letter; can be repeated; default: all")
 ]
 
+_TIME_HELP: Final = "an event time such as 2030-01-31T08:00Z, or 2h for two hours ago"
 _LIMITATIONS: Final[dict[Limitation, str]] = {
     "actors": "its actors may have side effects; to repeat them, rewind it separately",
     "live_inputs": "its live inputs cannot be replayed; to replay the others, rewind it separately",
@@ -211,12 +213,12 @@ def _change_letters(
     if action == "redrive" and changed.events and is_pipeline:
         lines.append(
             "those whose windows are final, here or downstream, count as late: to correct these results, run"
-            f" `meshfold consumer seek {name}{node and ' --node '}{node} --to TIME --backward`"
+            f" `meshfold consumer rewind {name}{node and ' --node '}{node} --since TIME`"
         )
     if changed.unusable:
         lines.append(
             f"dead letters that cannot be redriven: {changed.unusable}. Their event or payload is missing,"
-            " or this version cannot decode it; `meshfold consumer seek --to first` replays the"
+            " or this version cannot decode it; `meshfold consumer rewind` replays the"
             " stored events"
         )
     call.emit({"name": name, done: changed.events, "unusable": changed.unusable}, lambda _: lines)
@@ -292,7 +294,7 @@ def _replay_warning(task: ListedTask, downstream: Downstream) -> str:
     if task.progress.has_lazy_input:
         warnings.append(
             "its input has lazy payloads, and results that need one whose producer has evicted it or is"
-            " offline are superseded, but not recomputed; seek only as far back as all producers have them"
+            " offline are superseded, but not recomputed; rewind only as far back as all producers have them"
         )
     if downstream.is_reordered:
         warnings.append(
@@ -345,7 +347,7 @@ def _seek(
         tasks = await find_consumer(client, name, node)
         is_filtered = any(count.partition for task in tasks for count in task.stored)
         effects = [effect]
-        if action in ("seek_backward", "reset"):
+        if action == "seek_backward":
             follows_rewinds = tasks[0].kind == "pipeline"
             downstream = await downstream_of(client, tasks, action)
             warning = _replay_warning(_whole_consumer(tasks), downstream)
@@ -366,7 +368,7 @@ def _seek(
     counts = [result.skipped for result in results if result.skipped is not None]
     # Unless the broker filters them, each partition counts the events of all keys.
     skipped = (sum(counts) if is_filtered else max(counts)) if len(counts) == len(responses) else None
-    verb = action.replace("_", " ")
+    verb = command_name(action)
     if refusal:
         line = f"{name} cannot {verb}: {refusal}"
     elif not is_applied:
@@ -376,14 +378,14 @@ def _seek(
             " `meshfold consumer cancel` cancels the command"
         )
     else:
-        line = f"{name} has applied the command {action}" + (
+        line = f"{name} has applied the command {verb}" + (
             f"; events skipped: {skipped}"
             if action in ("skip", "seek_forward") and skipped is not None
             else ""
         )
     outcome = {
         "name": name,
-        "action": action,
+        "action": verb,
         "done": is_applied and not refusal,
         "skipped": skipped,
         "refusal": refusal,
@@ -413,23 +415,14 @@ def skip(
     _seek(call, name, node, "skip", None, event)
 
 
-def _seek_target(to: str, *, forward: bool, backward: bool) -> tuple[SeekAction, int | None]:
-    """Return the action and the event time in ns for the options of `seek`."""
-    since_ns = position_option(to, ("first", "now", "time"), "--to").event_time_ns
-    if since_ns is not None and not 0 <= since_ns <= time.time_ns():
+def _event_time_ns(text: str, end: Literal["first", "now"], option: str) -> int | None:
+    """Return the event time of an option, or None for that end of the input."""
+    time_ns = position_option(text, (end, "time"), option).event_time_ns
+    if time_ns is not None and not 0 <= time_ns <= time.time_ns():
         raise ConfigError(
-            f"--to {to} is in the future or before 1970", fix="check its time zone", item="--to"
+            f"{option} {text} is in the future or before 1970", fix="check its time zone", item=option
         )
-    forward |= to == "now"
-    backward |= to == "first"
-    # The two directions lose different things, so the direction is never guessed from the offset.
-    if forward == backward:
-        raise ConfigError(
-            "seek needs exactly one direction",
-            fix="pass --forward or --backward with a time, and neither with `first` or `now`",
-            item="--to",
-        )
-    return "seek_forward" if forward else "seek_backward", since_ns
+    return time_ns
 
 
 @app.command()
@@ -437,65 +430,65 @@ def _seek_target(to: str, *, forward: bool, backward: bool) -> tuple[SeekAction,
 def seek(
     call: Invocation,
     name: Name,
-    to: Annotated[
-        str,
-        typer.Option(
-            "--to", help="`first`, `now`, or an event time such as 2030-01-31T08:00Z, or 2h for two hours ago"
-        ),
-    ],
-    forward: Annotated[
-        bool, typer.Option("--forward", help="with a time: skip the stored events from before it")
-    ] = False,
-    backward: Annotated[
-        bool, typer.Option("--backward", help="with a time: replay the events since then")
-    ] = False,
+    to: Annotated[str, typer.Option("--to", help=f"`now`, or {_TIME_HELP}")],
     node: OfNode = "",
     yes: Yes = False,
 ) -> None:
-    """Move the offset of a consumer.
+    """Skip the stored events from before a time.
 
-    Seeking forward skips events and preserves the state. Seeking backward replays events. A pipeline first
-    rebuilds its state from the retained input, and then publishes its results from that time on again, with
-    the taint STATE_RECOMPUTED. They supersede its earlier results. The pipelines downstream are then rewound
-    in order, and PostgreSQL sinks delete the superseded rows. Without `--yes`, the command only reports its
-    effect, whether input has expired, and which consumers it can and cannot correct.
+    The consumer keeps its state, and never moves back: `meshfold consumer rewind` does that. A stopped
+    consumer applies the command when it next starts.
 
-    A stopped consumer applies the command when it next starts.
-
-    Example: meshfold consumer seek save --to first --yes
+    Example: meshfold consumer seek save --to now --yes
     """
-    action, since_ns = _seek_target(to, forward=forward, backward=backward)
-    effect = "never receive the events that it skips" if action == "seek_forward" else "process events again"
-    _seek(call, name, node, action, since_ns, effect=f"{name} will {effect}", yes=yes)
+    if to == "first":
+        raise ConfigError(
+            "a seek only skips forward", fix=f"run `meshfold consumer rewind {name}`", item="--to"
+        )
+    effect = f"{name} will never receive the events that it skips"
+    _seek(call, name, node, "seek_forward", _event_time_ns(to, "now", "--to"), effect=effect, yes=yes)
 
 
 @app.command()
 @on_mesh
-def reset(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
-    """Reset the offset, state and dead letters of a consumer.
+def rewind(
+    call: Invocation,
+    name: Name,
+    since: Annotated[str, typer.Option("--since", help=f"`first`, or {_TIME_HELP}")] = "first",
+    node: OfNode = "",
+    yes: Yes = False,
+) -> None:
+    """Process the stored events again, and recompute the results.
 
-    The consumer starts again like a new one, at the offset that its `since` argument selects.
+    A handler or a sink receives the events from `--since` on again. A pipeline rebuilds its state from all
+    stored input, and publishes its results from that time on again, with the taint STATE_RECOMPUTED. They
+    supersede its earlier results, except those whose input has expired. The pipelines downstream are then
+    rewound in order, and PostgreSQL sinks replace the superseded rows. Without `--yes`, the command only
+    reports its effect, whether input has expired, and which consumers it can and cannot correct.
 
-    Example: meshfold consumer reset save --yes
+    A stopped consumer applies the command when it next starts. A consumer that is rejected, or cannot read
+    its checkpoint, discards the state that it cannot restore.
+
+    Example: meshfold consumer rewind save --since 2h --yes
     """
-    effect = f"{name} will lose its offset, its state and its dead letters"
-    _seek(call, name, node, "reset", effect=effect, yes=yes)
+    since_ns = _event_time_ns(since, "first", "--since")
+    _seek(call, name, node, "seek_backward", since_ns, effect=f"{name} will process events again", yes=yes)
 
 
 @app.command()
 @on_mesh
 def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
-    """Cancel a pending skip, seek or reset.
+    """Cancel a pending skip, seek or rewind.
 
     A task that has already received the command still applies it. Exits with 1 if no command is pending.
 
     Example: meshfold consumer cancel save
     """
 
-    async def operation(client: Node) -> SeekAction | None:
+    async def operation(client: Node) -> str | None:
         tasks = await find_consumer(client, name, node)
         await client.admin.query(CONSUMER_CANCEL, consumer_of(tasks[0]))
-        return next((task.command.action for task in tasks if task.command is not None), None)
+        return next((command_name(task.command.action) for task in tasks if task.command is not None), None)
 
     action = call.run(operation)
     line = f"the command {action} for {name} is cancelled" if action else f"{name} has no pending command"

@@ -38,6 +38,7 @@ from meshfold_mesh.protocol.consumers import (
     ShowTasks,
     SubmitCommand,
     SyncTask,
+    command_name,
 )
 from meshfold_mesh.protocol.report import REPORT, ReportQuery, TaskRow
 from meshfold_mesh.protocol.waiting import WaitingOrigin
@@ -96,7 +97,7 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     #: the events of its inputs that the store has lost. The task may have read them before
     lost: int
     #: the command that it has not applied yet
-    pending: SeekAction | None
+    pending: str | None
     #: these are empty unless it runs
     counters: dict[str, int]
     queue: QueueDetails | None
@@ -236,7 +237,7 @@ async def consumer_rows(
             dead=own.dead,
             missed=own.missed,
             lost=sum(count.lost for count in task.stored),
-            pending=None if task.command is None else task.command.action,
+            pending=None if task.command is None else command_name(task.command.action),
             counters={} if state is None else state.counters,
             queue=None if state is None else state.queue,
             dead_letters=[] if state is None else state.letters,

@@ -85,7 +85,7 @@ def _check_recomputed(history: History, consumer: str, rows: list[Handled]) -> I
 
 
 def _passes(history: History, consumer: str, rows: list[Handled]) -> list[list[Handled]]:
-    """Split rows by their kilns, and where a backward seek has made the consumer begin again."""
+    """Split rows by their kilns, and where a rewind has made the consumer begin again."""
     seeks = len(history.commands_for(consumer, "seek"))
     by_kiln: dict[str, list[list[Handled]]] = defaultdict(lambda: [[]])
     for row in rows:

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ from meshfold_mesh.consumers.failover.failover_supervisor import FailoverSupervi
 from meshfold_mesh.consumers.failover.migration import MigrationToBroker
 from meshfold_mesh.consumers.failover.reassignment import Reassignment
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.repair import pending_repair
+from meshfold_mesh.consumers.repair import accepts_state_loss, is_state_loss, pending_repair
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.supervisor import WAIT_S, is_transient
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
@@ -73,6 +74,7 @@ class FailoverConsumer(TaskConsumer):
     def _supervisor(
         self, task: TaskDefinition, candidate: Candidate, *, is_alone: bool
     ) -> FailoverSupervisor:
+        task.admit_rebuild = self._reassignment.admit_rebuild
         return FailoverSupervisor(
             host=self._host,
             context=self._context,
@@ -134,9 +136,12 @@ class FailoverConsumer(TaskConsumer):
                     await cancel_and_wait(self._campaigns.values())
                     await self._migration.run()
                 await self._report(max(self.options.lease_s, 3 * self._round_s))
-                self._follow_roster()
+                await self._follow_roster()
                 scope.clear("waiting")
             except MeshfoldError as error:
+                if is_state_loss(error):
+                    self._unrestorable = next(iter(self._candidacies.values())), error
+                    continue
                 # A rule can resolve a conflict with the declaration of an output.
                 if not is_transient(error) and error.fields.get("because") != "conflict":
                     raise
@@ -162,7 +167,8 @@ class FailoverConsumer(TaskConsumer):
         await cancel_and_wait(self._campaigns.values())
         self._campaigns.clear()
         await self._withdraw()
-        while not await pending_repair(self._context, supervisor.definition, failover=True):  # noqa: ASYNC110 - it polls the voters
+        is_requested = accepts_state_loss if is_state_loss(error) else partial(pending_repair, failover=True)
+        while not await is_requested(self._context, supervisor.definition):  # noqa: ASYNC110 - it polls the voters
             await asyncio.sleep(WAIT_S)
         self._unrestorable = None
         scope.clear("checkpoint")
@@ -189,7 +195,12 @@ class FailoverConsumer(TaskConsumer):
         partitions = self._context.partitions
         key_checks = {} if partitions is None else partitions.samples.checks
         first = next(iter(reports))
-        reports[first] = replace(reports[first], waits=self._reassignment.waits, key_checks=key_checks)
+        reports[first] = replace(
+            reports[first],
+            waits=self._reassignment.waits,
+            key_checks=key_checks,
+            version=self._candidacies[first].definition.version,
+        )
         await self._roster.exchange(reports, ttl_s)
         if nodes := self._roster.disagreeing_nodes(key_checks):
             self._context.scope.report(
@@ -197,13 +208,13 @@ class FailoverConsumer(TaskConsumer):
                 (
                     f"`by` of {self.name} gives different keys on {', '.join(nodes)} than on this node,"
                     " so events may be skipped or repeated: make it depend only on the value,"
-                    " not on `hash` or the node, and then seek the consumer to its first event"
+                    " not on `hash` or the node, and then rewind the consumer"
                 ),
             )
 
-    def _follow_roster(self) -> None:
+    async def _follow_roster(self) -> None:
         reassignment = self._reassignment
-        reassignment.follow_roster(is_idle=all(job.done() for job in self._campaigns.values()))
+        await reassignment.follow_roster(is_idle=all(job.done() for job in self._campaigns.values()))
         may_stop = self._roster.stable or reassignment.waits
         for task, supervisor in self._candidacies.items():
             job = self._campaigns.get(task)

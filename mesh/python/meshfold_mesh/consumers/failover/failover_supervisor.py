@@ -245,7 +245,7 @@ class FailoverSupervisor(TaskSupervisor):
                 repair = (
                     "give the queue a new name"
                     if self.definition.kind == "queue"
-                    else f"run `meshfold consumer seek {name} --to first`"
+                    else f"run `meshfold consumer rewind {name}`"
                 )
                 forged = Fenced(
                     f"its changelog has the fencing token {self._fenced_by},"

@@ -67,11 +67,13 @@ class AssignmentChange(NamedTuple):
         """Whether keys move to another partition."""
         return self.saved_partitions != self.partitions or bool(self.moved)
 
-    def require_permission(self, task: TaskDefinition) -> None:
-        """Raise `WiringError` if the change would discard state and `reset_state` is not set."""
-        if not self.moves_keys or not task.has_state or task.resets_state:
+    async def require_rebuildable(self, context: RunContext, task: TaskDefinition) -> None:
+        """Raise the errors of `TaskDefinition.require_rebuildable`, if keys may move."""
+        if not (self.moves_keys or self.rewritten):
             return
-        if self.saved_partitions == self.partitions:
+        if not self.moves_keys:
+            change = "its state is partitioned by another `by` or `by_version`"
+        elif self.saved_partitions == self.partitions:
             routes = ", ".join(route.text for route in task.inputs if route.address in self.moved)
             change = f"`by` gives different keys for {routes} than those by which its state is partitioned"
         elif self.saved_partitions:
@@ -81,12 +83,7 @@ class AssignmentChange(NamedTuple):
             )
         else:
             change = "its state has no partitions"
-        raise WiringError(
-            f"{task.name.consumer} cannot continue: {change}",
-            fix="roll back to the earlier version, or declare the pipeline with reset_state=True,"
-            " so that the partitions rebuild their state from the retained events",
-            item="by" if self.saved_partitions == self.partitions else "partitions",
-        )
+        await task.require_rebuildable(context, change)
 
 
 async def find_change(
@@ -170,11 +167,11 @@ class Handover:
             return
         saved = max((Assignment.of(task.saved) for task in used), key=lambda assignment: assignment.epoch)
         change = await find_change(self._context, saved, [task.saved for task in used])
-        change.require_permission(self._first)
+        await change.require_rebuildable(self._context, self._first)
         if change.rewritten:
             # The samples cannot prove that all keys are the same.
             if self._first.has_state and not change.moves_keys:
-                await self._require_rebuildable(saved)
+                self._require_same_offsets(saved)
             change = change._replace(moved={**change.rewritten, **change.moved})
         plan = await (self._plan_move(saved, change) if change.moves_keys else self._plan_same(saved))
         try:
@@ -195,8 +192,7 @@ class Handover:
         await announce(self._declared, self._epoch)
         await self._apply({name: plan[name] for name in self._declared})
 
-    async def _require_rebuildable(self, saved: Assignment) -> None:
-        """Raise `WiringError` unless the state can be rebuilt completely, or `reset_state` allows a loss."""
+    def _require_same_offsets(self, saved: Assignment) -> None:
         edited = f"{self._options.name} cannot continue: `by` or `by_version` has changed"
         old = [self._tasks[task] for task in task_names(saved.partitions)]
         offsets = completed(
@@ -206,16 +202,6 @@ class Handover:
             raise WiringError(
                 f"{edited}, and its partitions are at different offsets",
                 fix="run the earlier version until its lag is 0, stop it cleanly, and deploy again",
-                item="by",
-            )
-        states = [await self._context.log.state(route) for route in self._first.inputs]
-        is_complete = not any(
-            state and (state.has_expired_events or state.is_incomplete) for state in states
-        ) and not any(offset.since_ns or offset.missed for offset in offsets)
-        if not (self._first.resets_state or (self._first.is_replayable and is_complete)):
-            raise WiringError(
-                f"{edited}, and the retained events are not enough to rebuild its state",
-                fix="roll back, or accept the loss of state with reset_state=True",
                 item="by",
             )
 
@@ -341,7 +327,7 @@ class Handover:
         if self._first.has_state:
             raise WiringError(
                 f"{name} cannot continue without processing events twice: {why}",
-                fix="deploy the earlier `by` with partitions=1 and reset_state=True,"
+                fix="deploy the earlier `by` with partitions=1,"
                 " wait until its lag is 0, and deploy this version again",
                 item="by",
             )

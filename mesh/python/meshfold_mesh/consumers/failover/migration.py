@@ -261,7 +261,8 @@ class MigrationToBroker(_Migration):
         disk = self._disk
         listed = await self._listed()
         if disk.state.parts and not any(task.failover for task in listed):
-            AssignmentChange(0, self._claims.options.partitions or 0).require_permission(self._main)
+            change = AssignmentChange(0, self._claims.options.partitions or 0)
+            await change.require_rebuildable(self._context, self._main)
         if not disk.marker.has_failover:
             is_written = disk.set_marker(FailoverMarker(True, disk.marker.token))
             if disk.state.parts:
@@ -391,7 +392,8 @@ class MigrationToDisk(_Migration):
             return True
         if not await self._has_other_candidates():
             return await self._unless_others_run(self._move())
-        AssignmentChange(self._roster.other_partitions or 0, 0).require_permission(self._main)
+        change = AssignmentChange(self._roster.other_partitions or 0, 0)
+        await change.require_rebuildable(self._context, self._main)
         self._report(
             "for its checkpoint, while it still has failover on"
             f" {', '.join(self._roster.active_nodes[:NAMED_MAX])}",

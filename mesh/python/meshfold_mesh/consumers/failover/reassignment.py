@@ -4,6 +4,8 @@ A node that finds a different assignment, or none, **waits**: it runs no task of
 candidates are waiting, the one with the lowest name acquires the leases of all tasks and performs a
 `Handover`. The others retry when they see a task with a new epoch.
 
+A node that has to rebuild the state of an operator waits, too, while a candidate runs another version.
+
 Invariant: versions with different assignments never run at the same time. The leases guarantee this. The
 roster only prevents the versions from alternating.
 """
@@ -24,6 +26,7 @@ from meshfold_mesh.consumers.failover.handover import (
     find_change,
 )
 from meshfold_mesh.consumers.partitions.assignment import Assignment
+from meshfold_mesh.consumers.repair import is_state_loss
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.supervisor import RETRY_S, is_transient
 
@@ -56,6 +59,9 @@ class Reassignment:
         #: while this node waits: the epochs that it cannot run, and since when
         self._unfit: set[int] | None = None
         self._since = 0.0
+        self._awaits_rebuild = False
+        #: why the last handover would have lost state
+        self._rejection: MeshfoldError | None = None
         self._job: asyncio.Task[object] | None = None
         self._has_leases = False
         #: the earliest start of the next handover, which another candidate can demand at any time
@@ -64,7 +70,7 @@ class Reassignment:
     @property
     def waits(self) -> bool:
         """Whether this node runs no task."""
-        return self._unfit is not None
+        return self._unfit is not None or self._awaits_rebuild
 
     def wait(self, epoch: int = 0) -> None:
         """Run no task, because of a checkpoint with this epoch."""
@@ -77,7 +83,7 @@ class Reassignment:
         """Return the epoch of a task that may run from its checkpoint.
 
         :raises NotLeader: if this node has to wait
-        :raises WiringError: if the checkpoint has another assignment, and the program wants to keep its state
+        :raises WiringError: if the checkpoint has another assignment, and its state cannot be rebuilt
         """
         await self._require_unfenced(checkpoints)
         saved = checkpoints.state.parts
@@ -96,18 +102,34 @@ class Reassignment:
         if not saved:
             return task.partitioner is None and not await self._claims.has_changelog("0")
         change = await find_change(self._context, assignment, [saved])
-        change.require_permission(task)
+        await change.require_rebuildable(self._context, task)
         return not change.moves_keys and not change.rewritten
 
-    def follow_roster(self, *, is_idle: bool) -> None:
+    def admit_rebuild(self) -> None:
+        """Raise `NotLeader`, and wait, if another version runs, which would rebuild the state in turn."""
+        if self._roster.has_other_version(self._first.version):
+            if not self.waits:
+                self._since = self._context.scope.loop.time()
+            self._awaits_rebuild = True
+            self._changed()
+            name = self._first.name
+            raise NotLeader(f"{name.consumer} waits to rebuild its state", group=name.election, leader=None)
+
+    async def follow_roster(self, *, is_idle: bool) -> None:
         """Act on the last reports.
 
         :param is_idle: whether all campaigns of this node have ended
         :raises WiringError: the same as for `admit`, if other nodes run another number of partitions
         """
         roster = self._roster
+        self._awaits_rebuild &= roster.has_other_version(self._first.version)
+        if (rejection := self._rejection) is not None:
+            self._rejection = None
+            raise rejection
         if (other := roster.other_partitions) is not None and self._first.kind != "queue":
-            AssignmentChange(other, self._options.partitions or 0).require_permission(self._first)
+            if not self.waits:
+                change = AssignmentChange(other, self._options.partitions or 0)
+                await change.require_rebuildable(self._context, self._first)
             self.wait()
         if self._job is not None and not self._job.done():
             if not (self._has_leases or roster.is_first_of_all_waiting):
@@ -130,8 +152,8 @@ class Reassignment:
             problems.report(
                 f"assignment of {name}",
                 (
-                    f"this node runs no task of {name}, because {others} declare other partitions or"
-                    " another `by`"
+                    f"this node runs no task of {name}, because {others} declare other partitions,"
+                    " another `by` or other stateful stages"
                 ),
                 fix="deploy the same version on all nodes",
                 severity="warning",
@@ -150,6 +172,9 @@ class Reassignment:
         try:
             await self._hand_over()
         except MeshfoldError as error:
+            if is_state_loss(error):
+                self._rejection = error
+                return
             if not (is_transient(error) or isinstance(error, Fenced | NotLeader)):
                 raise
             self._has_leases = False

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import FrameRejected, TransportTimeout
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import NEWEST_LEVEL, EarlierShape, VersionedCodec
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, CandidateReport
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -53,8 +53,8 @@ ASK_S_MAX: Final = 8.0
 STABLE_ROUNDS: Final = 3
 
 
-class TaskReport(msgspec.Struct, array_like=True, frozen=True):
-    """What a candidate reports about one task."""
+class _TaskReportV3(msgspec.Struct, array_like=True, frozen=True):
+    """The fields of `TaskReport` at level 3."""
 
     #: The token of the lease under which the candidate runs the task, or 0 if it does not.
     token: int
@@ -76,7 +76,19 @@ class TaskReport(msgspec.Struct, array_like=True, frozen=True):
     key_checks: dict[str, int] = {}
 
 
-_REPORTS: Final = Codec("consumer.candidate_report", dict[str, TaskReport])
+class TaskReport(_TaskReportV3, frozen=True):
+    """What a candidate reports about one task."""
+
+    #: in the report of the first task: `TaskDefinition.version`
+    version: bytes = b""
+
+
+_REPORTS: Final = VersionedCodec(
+    "consumer.candidate_report",
+    dict[str, TaskReport],
+    since=4,
+    earlier=[EarlierShape(3, dict[str, _TaskReportV3])],
+)
 
 
 def _active(reports: Mapping[str, Mapping[str, TaskReport]]) -> set[str]:
@@ -111,7 +123,9 @@ class Roster:
 
         It raises the errors of `VoterClient.ask_once`.
         """
-        request = CandidateReport(self._tasks[0].consumer, int(ttl_s * 1000), _REPORTS.encode(own))
+        request = CandidateReport(
+            self._tasks[0].consumer, int(ttl_s * 1000), _REPORTS.encode(own, level=NEWEST_LEVEL)
+        )
         try:
             answer = await self._voters.ask_once(CONSUMER_ROSTER, request, self._ask_s)
         except TransportTimeout:
@@ -175,6 +189,11 @@ class Roster:
     def is_first_of_all_waiting(self) -> bool:
         """Whether all candidates wait, and this node has the lowest name."""
         return not self.active_nodes and min(self._reports | self._strangers, default="") == self._node
+
+    def has_other_version(self, version: bytes) -> bool:
+        """Return whether a candidate that is not waiting has another version."""
+        first = self._tasks[0].task
+        return any(self._reports[node][first].version != version for node in _active(self._reports))
 
     def disagreeing_nodes(self, key_checks: Mapping[str, int]) -> list[str]:
         """Return the candidates that have found another key for one of these events."""

@@ -23,7 +23,12 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
+from meshfold_mesh.consumers.commands import (
+    AppliedCommands,
+    input_counts,
+    moved,
+    skipped_events,
+)
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters, Removal
 from meshfold_mesh.consumers.handlers.crash_loop_detector import STRIKES_MAX, CrashLoopDetector
 from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
@@ -125,6 +130,15 @@ class HandlerDefinition(TaskDefinition):
     def offset(self, saved: Mapping[str, bytes]) -> ReaderOffset | None:
         """See `TaskDefinition.offset`."""
         return HandlerHeader.of(self.name, saved).offset_in(self.route, SavedOffset(saved).offset)
+
+    def salvage(
+        self, context: RunContext, saved: Mapping[str, bytes], rewind: ConsumerCommand
+    ) -> dict[str, bytes]:
+        """Start at the first event, and skip the processed ones from before the time of the rewind."""
+        commands = AppliedCommands()
+        commands.update_skip_rules(rewind, self.salvaged_offset(saved, rewind))
+        head = HandlerHeader(self.route.address, exact=False)
+        return head.parts | commands.parts | SavedOffset.parts_of(ReaderOffset())
 
     async def hand_over(
         self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
@@ -570,15 +584,12 @@ class HandlerRunner(TaskRunner):
         self.commands.update_skip_rules(command, offset)
         if (target := moved(offset, command)) is not offset:
             self._failed_events.clear()
-            self._inputs.move_to(target, exact=command.action != "seek_backward")
+            self._inputs.move_to(target, exact=command.is_forward)
             self._state.head.skipped = []
             if self._state.partition is not None and not command.is_forward:
                 self._state.partition.discard_earlier_assignments()
         if not command.is_forward:
             self._apply_supersessions()
-        if command.action == "reset":
-            self.dead.remove(self.dead.find(), "read_again")
-            del self._state.counters["recovered"]
         self._state.counters["skipped"] += skipped or 0
         return CommandResult(command.id, skipped)
 

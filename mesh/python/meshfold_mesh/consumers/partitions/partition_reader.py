@@ -307,9 +307,9 @@ class PartitionReader:
         """The first batch in its queue."""
         return self._queue[0] if self._queue else None
 
-    def stored_times(self, offset: ReaderOffset) -> asyncio.Task[StoredTimes]:
+    def stored_times(self, offset: ReaderOffset, since_ns: int) -> asyncio.Task[StoredTimes]:
         """See `ReaderPool.stored_times`."""
-        return self._pool.stored_times(offset)
+        return self._pool.stored_times(offset, since_ns)
 
     def reports_done(self, batches: int) -> None:
         """Advance the offset past the batches of these reports."""

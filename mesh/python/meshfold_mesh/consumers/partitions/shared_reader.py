@@ -105,15 +105,22 @@ class ReaderPool:
         self.readers: list[SharedReader] = []
         self.is_stopping = False
         #: the time of storage from which the times were last read, and the task that reads them
-        self._times: tuple[int, asyncio.Task[StoredTimes]] | None = None
+        self._times: tuple[int, int, asyncio.Task[StoredTimes]] | None = None
 
-    def stored_times(self, offset: ReaderOffset) -> asyncio.Task[StoredTimes]:
+    def stored_times(self, offset: ReaderOffset, since_ns: int) -> asyncio.Task[StoredTimes]:
         """Return a task for `DurableLog.stored_times`. Partitions that ask at the same time share it."""
-        since_ns = max(offset.stream_offset.time_ns, offset.since_ns or 0)
-        if self._times is None or self._times[0] > since_ns or self._times[1].done():
-            reading = self.log.stored_times(self.inputs, offset, input_time_of(self.inputs), own=False)
-            self._times = since_ns, self.scope.spawn("reading the times of the input", reading)
-        return self._times[1]
+        start_ns = max(offset.stream_offset.time_ns, offset.since_ns or 0)
+        known = self._times
+        if known is None or known[0] > start_ns or known[1] != since_ns or known[2].done():
+            reading = self.log.stored_times(
+                self.inputs, offset, input_time_of(self.inputs), own=False, since_ns=since_ns
+            )
+            known = self._times = (
+                start_ns,
+                since_ns,
+                self.scope.spawn("reading the times of the input", reading),
+            )
+        return known[2]
 
     def stop(self) -> None:
         """Stop the leading reader, so that all partitions can finish at its offset. Idempotent."""

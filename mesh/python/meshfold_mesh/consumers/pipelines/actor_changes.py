@@ -1,4 +1,4 @@
-"""Decides which actors `reset_state` rebuilds, besides those whose saved state does not fit.
+"""Decides which actors a new version rebuilds, besides those whose saved state does not fit.
 
 Invariant: no result of a window is computed partly by one version and partly by another. So a window is
 rebuilt if it is new, or if anything upstream of it has changed. Other actors, such as alarms, keep their
@@ -13,10 +13,12 @@ from typing import Any, NamedTuple
 
 from meshfold_core.kernel.initial_events import digest_of
 from meshfold_core.model.route import Route
+from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import is_stateless
+from meshfold_native import OperatorInfo
 
-__all__ = ("ActorChanges", "ActorDefinition", "actor_definitions")
+__all__ = ("ActorChanges", "ActorDefinition", "actor_definitions", "digest")
 
 
 class ActorDefinition(NamedTuple):
@@ -30,8 +32,14 @@ class ActorDefinition(NamedTuple):
     timing: bytes
 
 
-def _digest(value: object) -> bytes:
+def digest(value: object) -> bytes:
+    """Return a digest of plain data, which is the same in every run."""
     return hashlib.blake2b(repr(value).encode(), digest_size=8).digest()
+
+
+def _ends_with_window(operator: OperatorInfo) -> bool:
+    kinds = [stage.kind for stage in operator.stages if stage.kind not in STATELESS]
+    return bool(kinds) and kinds[-1] in ("window_session", "window_time")
 
 
 def actor_definitions(
@@ -41,7 +49,7 @@ def actor_definitions(
 
     :param initial: the initial events of each input
     """
-    own = {name: _digest(actor.definition) for name, actor in graph.actors.items()}
+    own = {name: digest(actor.definition) for name, actor in graph.actors.items()}
 
     def definition(name: str) -> ActorDefinition:
         operators, routes = graph.before([name])
@@ -57,7 +65,7 @@ def actor_definitions(
             for stage in graph.operators[name].stages
             if stage.kind.startswith("window_")
         ]
-        return ActorDefinition(own[name], _digest(upstream), _digest(timing) if timing else b"")
+        return ActorDefinition(own[name], digest(upstream), digest(timing) if timing else b"")
 
     return {name: definition(name) for name in own}
 
@@ -95,5 +103,7 @@ class ActorChanges:
         """Return the addresses of the outputs of rebuilt windows that may now close at other times."""
         graph = self._graph
         kept = {name for name in graph.operators if name not in rebuilt and not is_stateless(graph, name)}
-        retimed = self._retimed.intersection(rebuilt)
+        retimed = self._retimed.intersection(rebuilt) | {
+            name for name in rebuilt if name not in graph.actors and _ends_with_window(graph.operators[name])
+        }
         return [route.address for route in outputs if retimed & graph.upstream([route], until=kept).operators]

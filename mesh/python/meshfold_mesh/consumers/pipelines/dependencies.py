@@ -50,6 +50,18 @@ class Dependencies:
         """Return whether there is an actor that no event from outside can reach, such as a timer."""
         return any(not any(map(self.has_unknown_writer, self.before([name]).routes)) for name in self.actors)
 
+    def merged_routes(self) -> set[Route[Any]]:
+        """Return the routes whose events may meet in one input of a stage."""
+        unions = [
+            name for name, info in self.operators.items() if any(s.kind == "union" for s in info.stages)
+        ]
+        shared = [
+            route
+            for route in (*self.writers, *self.sources)
+            if len(self.writers.get(route, ())) + len(self.sources.get(route, ())) > 1
+        ]
+        return self.before(unions).routes | self.upstream(shared).routes
+
     def upstream(self, routes: Iterable[Route[Any]], *, until: Collection[str] = ()) -> Upstream:
         """Follow routes back to the inputs.
 

@@ -9,24 +9,28 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
-import msgspec
 from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import MeshfoldError, TooLarge
+from meshfold_core.errors import GrantDenied, TooLarge
 from meshfold_core.kernel.stream import EventStream
+from meshfold_core.logs import get_logger
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
+from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.live_inputs import subscribe
 from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, MissingInput
+from meshfold_mesh.consumers.pipelines.new_inputs import extended_offset
 from meshfold_mesh.consumers.pipelines.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.state_loss import require_no_loss
+from meshfold_mesh.consumers.pipelines.state_sources import is_window_output
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
@@ -35,10 +39,14 @@ from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.unpartitioned_inputs import UnpartitionedInputs
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, producer_shares
 from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.earlier_runs import QUERY_S
 from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.protocol.consumers import ConsumerCommand
 from meshfold_native import end_report
 
 __all__ = ("GraphDefinition",)
+
+_log = get_logger("meshfold.mesh")
 
 
 class _EndedRun(NamedTuple):
@@ -101,8 +109,7 @@ class GraphDefinition(TaskDefinition):
         self.outputs = spec.outputs
         self.state_bytes = spec.state_bytes
         self.partitioner = spec.partitioner
-        self.resets_state = spec.resets_state
-        self.is_replayable = spec.is_replayable
+        self.version = spec.version
         self.live_inputs = spec.live_inputs
         self.remote_ports = spec.remote_ports
         self._last_run = _EndedRun()
@@ -126,17 +133,19 @@ class GraphDefinition(TaskDefinition):
             offset = head.offset_in(self.inputs, offset)
         return offset if head.rewind is None else head.rewind.passed
 
-    def salvage(self, context: RunContext, saved: Mapping[str, bytes]) -> dict[str, bytes]:
-        """Keep the offset if it is readable, so that the repeated results are tainted."""
+    def salvage(
+        self, context: RunContext, saved: Mapping[str, bytes], rewind: ConsumerCommand
+    ) -> dict[str, bytes]:
+        """Keep the offset, so that the repeated results are tainted."""
         now_ns = context.me.clock.physical.now()[0]
         head = TaskHeader.of(self._spec, {}, now_ns)
-        try:
-            passed = self.offset(saved)
-        except (MeshfoldError, msgspec.MsgspecError):
+        if (passed := self.salvaged_offset(saved, rewind)) is None or saved.keys() <= {
+            *head.parts,
+            ASSIGNMENT,
+        }:
             return {}
-        if passed is None or saved.keys() <= {*head.parts, ASSIGNMENT}:
-            return {}
-        head.rewind = Rewind(passed, now_ns, None)
+        # It publishes nothing until the command has said which results are kept.
+        head.rewind = Rewind(passed, now_ns)
         return head.parts
 
     async def hand_over(
@@ -201,7 +210,66 @@ class GraphDefinition(TaskDefinition):
         if not head.rewind.is_silent:
             head.recompute(min(other.recomputed_ns for other in old if other.rewind))
 
-    def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:
+    async def require_rebuildable(self, context: RunContext, change: str) -> None:
+        """See `TaskDefinition.require_rebuildable`."""
+        if (needs := self._spec.rebuild_needs) is not None:
+            now_ns = context.me.clock.physical.now()[0]
+            await require_no_loss(context, self, change, needs, stored_ns=(0, now_ns), node="")
+
+    async def _prepare_rebuild(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> None:
+        """Decide whether this version may replace the saved state, before anything is written."""
+        head = graph.head
+        lost = graph.task.lost_state()
+        passed = graph.offset.offset if graph.rewind is None else graph.rewind.passed
+        if lost is None or passed is None:
+            return
+        if self._spec.rebuild_needs is not None and graph.rewind is None:
+            stored_ns = head.first_offset.stream_offset.time_ns, head.stored_ns
+            node = context.me.name if checkpoints.is_local else ""
+            await require_no_loss(context, self, lost.change, lost.needs, stored_ns=stored_ns, node=node)
+        self.admit_rebuild()
+        _log.warning("%s rebuilds its state: %s", self.name.text, lost.change or "it has a new operator")
+        await self._load_closed_windows(context, checkpoints, graph, lost.retimed)
+        new = [route for route in self.inputs if route in graph.new_inputs]
+        is_readable = context.log.reachable or all(route.local for route in new)
+        if new and is_readable and not head.start and graph.task.can_replay(lost.kept):
+            filters = {} if self.partitioner is None else self.partitioner.filters(int(self.name.task))
+            graph.extended_offset = await extended_offset(context.log, passed, new, head.stored_ns, filters)
+
+    async def _load_closed_windows(
+        self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph, addresses: Sequence[str]
+    ) -> None:
+        dependencies = Dependencies(graph.graph)
+        for route in self.outputs if context.log.reachable else ():
+            is_stored = route.has_history and not route.local and route.address in graph.head.marks.newest
+            if is_stored and route.address in addresses and is_window_output(dependencies, route):
+                try:
+                    async with asyncio.timeout(QUERY_S):
+                        await checkpoints.wait_until_stored()
+                    scanner = context.durable.scanner(route, QUERY_S)
+                    await graph.closed.load(scanner, checkpoints.producer, checkpoints.state.outputs)
+                except (GrantDenied, TimeoutError) as error:
+                    _log.warning("%s may publish a window again: %r", self.name.text, error)
+
+    async def _start_live(
+        self, context: RunContext, scope: Scope, graph: TaskGraph, inputs: TaskInputs
+    ) -> None:
+        rewind = graph.rewind
+        routes = self.live_inputs
+        streams: list[EventStream[Any]] = []
+        if rewind is not None and rewind.is_silent:
+            # A rewind that publishes nothing would lose the results of live events.
+            routes = tuple(route for route in routes if route.latest)
+        else:
+            streams = self._subscribe(context, scope) if self._streams is None else self._streams
+        is_loaded = await inputs.live.start(
+            context, scope, routes, streams, lambda: inputs.reader.read_until_s, is_replay=rewind is not None
+        )
+        if rewind is not None and not is_loaded:
+            graph.rebuild.missing.add(InputGap(ALL_INPUTS, rewind.began_ns))
+
+    async def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:
+        await self._prepare_rebuild(context, checkpoints, graph)
         spec = self._spec
         head = graph.head
         seeker = None if head.has_offset or spec.start is None else Seeker.of(spec.start)
@@ -243,17 +311,13 @@ class GraphDefinition(TaskDefinition):
         async with (
             contextlib.AsyncExitStack() as recording,
             _closing(graph),
-            contextlib.aclosing(self._follow(context, checkpoints, graph)) as inputs,
+            contextlib.aclosing(await self._follow(context, checkpoints, graph)) as inputs,
             context.scope.child("run") as scope,
         ):
             recording.enter_context(recorder.including(graph.graph, consumer=spec.name.consumer))
             recording.enter_context(context.me.graph.payloads.including(graph.graph.payloads, spec.outputs))
-            # A rewind that publishes nothing would lose the results of live events.
-            if self.live_inputs and not (graph.rewind is not None and graph.rewind.is_silent):
-                streams = self._subscribe(context, scope) if self._streams is None else self._streams
-                await inputs.live.start(
-                    context, scope, self.live_inputs, streams, lambda: inputs.reader.read_until_s
-                )
+            if self.live_inputs:
+                await self._start_live(context, scope, graph, inputs)
             inputs.start(scope)
             steps = StepRunner(
                 context.scope,

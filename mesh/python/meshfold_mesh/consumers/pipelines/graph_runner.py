@@ -96,7 +96,7 @@ class GraphRunner(TaskRunner):
         #: the bytes of inputs that the last checkpoint has, and the events that the steps had taken by then
         self._committed_bytes = 0
         self._committed_events = 0
-        self._size_limit = WindowSizeLimit(graph, checkpoints)
+        self._size_limit = WindowSizeLimit(graph, checkpoints, inputs.keeps_windows)
         self._rewinder = Rewinder(context, graph, inputs, steps)
         self._rewinder.rebuild_lost_state()
         inputs.superseded.on_skipped = lambda state: self.request_report(state)
@@ -263,7 +263,8 @@ class GraphRunner(TaskRunner):
         return self.inputs.has_read(command.end_ns, received_s)
 
     async def seek(self, command: ConsumerCommand) -> None:
-        """See `TaskRunner.seek`. A backward seek and a reset begin a rewind."""
+        """See `TaskRunner.seek`."""
+        await self._rewinder.prepare(command)
         async with self.changing():
             if self._steps.has_stopped:
                 # The next run applies the command.
@@ -295,7 +296,7 @@ class GraphRunner(TaskRunner):
             input_counts(offset, self.definition.inputs),
             queued=self.task.backlog() + self._context.log.outboxes.backlog(offset, self.definition.inputs),
             missed=self.totals.missed(
-                (offset if rewind is None or rewind.is_reset else rewind.passed).missed,
+                (offset if rewind is None else rewind.passed).missed,
                 self.state.counters["recovered"],
             ),
             dead=self.dead_events(),
@@ -441,6 +442,7 @@ class GraphRunner(TaskRunner):
             raise
 
     async def _read_all(self) -> None:
+        await self.state.kept.load(self._context, self.state.graph, self.checkpoints)
         steps = self._steps
         is_full = self._is_full()
         while True:

@@ -31,8 +31,6 @@ class MeshJoinPlan:
         right: JoinInput,
         within: EventDuration | None,
         start: Callable[[Sequence[GraphDefinition]], Consumer],
-        *,
-        reset_state: bool,
     ) -> None:
         partitions = options.partitions or 1
         self.name = options.name
@@ -41,7 +39,6 @@ class MeshJoinPlan:
         self._within = within
         self._partitions = partitions
         self._options = options
-        self._reset_state = reset_state
         self._start = start
         self._consumer: Consumer | None = None
         with Graph() as graph:
@@ -69,7 +66,7 @@ class MeshJoinPlan:
             the result is a tuple of both values
         """
         wiring = OperatorWiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
-        wiring = replace(wiring, reset_state=self._reset_state, measure=_measure)
+        wiring = replace(wiring, measure=_measure)
         self._consumer = self._start(pipeline_tasks(self._options, wiring, self._keys))
         return self._consumer
 

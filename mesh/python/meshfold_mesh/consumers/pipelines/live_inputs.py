@@ -7,7 +7,6 @@ latest values again.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -34,6 +33,7 @@ STREAM_EVENTS_MAX: Final = 65_536
 AHEAD_MAX: Final = 1024
 #: Seconds that a run waits for the latest values before it reads its other inputs.
 LOAD_S: Final = 5.0
+REPLAY_LOAD_S: Final = 45.0
 
 
 def subscribe(graph: Graph, routes: Iterable[Route[Any]]) -> list[EventStream[Any]]:
@@ -71,8 +71,10 @@ class LiveInputs:
         routes: Iterable[Route[Any]],
         streams: Iterable[EventStream[Any]],
         read_until_s: Callable[[], float | None],
-    ) -> None:
-        """Collect work items until the scope closes.
+        *,
+        is_replay: bool,
+    ) -> bool:
+        """Collect work items until the scope closes. Return whether the latest values are loaded.
 
         :param streams: from `subscribe`
         :raises GrantDenied: if this node may not read the latest values of a route
@@ -83,6 +85,7 @@ class LiveInputs:
             scope.spawn(
                 "publishing the read time", publish_read_time(partial(self._notify, read_times), read_until_s)
             )
+        is_loaded = True
         for route in routes:
             if route.latest:
                 values = Graph()
@@ -90,10 +93,14 @@ class LiveInputs:
                 # All initial values must fit, because the task consumes none until it has received them all.
                 values.observe(route, self._add_latest, provisional=True)
                 reader = context.durable.read_latest(scope, route, values)
-                if context.log.policy_sync.hears_voters:
-                    with contextlib.suppress(TransportTimeout):
-                        await reader.ready(LOAD_S)
+                is_online = context.log.policy_sync.hears_voters
+                try:
+                    if is_online or is_replay:
+                        await reader.ready(REPLAY_LOAD_S if is_online and is_replay else LOAD_S)
+                except TransportTimeout:
+                    is_loaded = False
         self.begin_turn()
+        return is_loaded
 
     def begin_turn(self) -> None:
         """Let the work items that wait now come before the next durable events.

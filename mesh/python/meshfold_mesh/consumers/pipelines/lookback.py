@@ -18,11 +18,13 @@ from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_native import StageInfo
 
 __all__ = (
+    "assigns_times",
     "is_clocked",
     "is_stateful",
     "is_stateless",
     "lookahead_ns",
     "lookbacks",
+    "open_ns",
     "rebuilt_from",
     "uses_clock",
     "window_before_ns",
@@ -83,6 +85,20 @@ def _of_stage(stage: StageInfo, *, with_meters: bool = True) -> int:
     return 0 if stage.kind in (*STATELESS, ANNOUNCER, "first_result") else END_OF_TIME_NS
 
 
+def open_ns(stage: StageInfo) -> int:
+    """Return for how long a stage usually keeps the effect of an event, other than a row of a table.
+
+    A longer session, or a meter that was silent for longer, is tainted if it lacks input.
+    """
+    if stage.kind in ("lookup_join", "sort"):
+        return 0
+    if stage.kind in ("interval_join", "left_join"):
+        return abs(int(stage.config["before"])) + abs(int(stage.config["after"]))
+    if stage.kind == "window_session":
+        return 2 * int(stage.config["gap"])
+    return min(_of_stage(stage), 2 * _of_stage(stage, with_meters=False))
+
+
 def is_clocked(stage: StageInfo) -> bool:
     """Return whether the final results of a stage may depend on the clock, although its input is stored."""
     return (
@@ -104,7 +120,7 @@ def uses_clock(graph: Graph, *, has_live_inputs: bool) -> bool:
 def lookahead_ns(graph: Graph) -> int:
     """Return by how much an input can be later than a result that depends on it."""
     stages = [stage for info in graph.operators() for stage in info.stages]
-    if any(map(_sets_time, stages)):
+    if assigns_times(graph) or any(stage.kind == "template" for stage in stages):
         return END_OF_TIME_NS
     paced_ns = sum(int(stage.config.get("ns", 0)) for stage in stages if stage.kind in _PACING)
     return paced_ns + sum(int(stage.config["after"]) for stage in stages if stage.kind == "left_join")
@@ -124,10 +140,15 @@ def window_before_ns(graph: Dependencies, route: Route[Any]) -> int:
     )
 
 
+def assigns_times(graph: Graph) -> bool:
+    """Return whether a stage takes the event time from the values."""
+    return any(_sets_time(stage) for info in graph.operators() for stage in info.stages)
+
+
 def _sets_time(stage: StageInfo) -> bool:
     functions: list[str] = stage.config.get("functions", []) if stage.kind == "foreign" else []
     clock: dict[str, Any] = stage.config.get("clock") or {}
-    return stage.kind == "template" or "time" in clock or any(name.startswith("time ") for name in functions)
+    return "time" in clock or any(name.startswith("time ") for name in functions)
 
 
 def is_stateful(graph: Graph) -> bool:

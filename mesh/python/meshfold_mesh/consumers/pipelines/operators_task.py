@@ -30,11 +30,19 @@ from meshfold_mesh.consumers.packed import convert_event, described, split_descr
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keyless import Keyless, is_table, keyless_policy
 from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.pipelines.actor_changes import actor_definitions, digest
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.lookback import is_clocked, is_stateful, uses_clock
+from meshfold_mesh.consumers.pipelines.lookback import is_stateful, is_stateless, uses_clock
 from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
 from meshfold_mesh.consumers.pipelines.route_selection import RouteSelection
 from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
+from meshfold_mesh.consumers.pipelines.state_sources import (
+    RebuildNeeds,
+    depends_on_clock,
+    rebuild_needs,
+    sets_key,
+    source_digests,
+)
 from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
 from meshfold_mesh.consumers.pipelines.task import (
@@ -104,8 +112,9 @@ class OperatorWiring:
     inputs: tuple[Route[Any], ...]
     outputs: tuple[Route[Any], ...]
     routes: tuple[Route[Any], ...]
-    #: Whether incompatible saved state is discarded. Otherwise the consumer fails.
-    reset_state: bool = False
+    #: see `TaskSpec`
+    version: bytes = b""
+    rebuild_needs: RebuildNeeds | None = None
     #: returns further counters
     measure: Callable[[Graph], Mapping[str, int]] | None = None
     #: the inputs that a stage on event time reads
@@ -156,7 +165,6 @@ class OperatorWiring:
         build: Build,
         outputs: Iterable[Route[Any]] | None,
         *,
-        reset_state: bool = False,
         inputs: Iterable[Route[Any]] | None = None,
     ) -> OperatorWiring:
         """Call the function on an empty graph, to see what it installs. No actor starts.
@@ -184,7 +192,8 @@ class OperatorWiring:
             live = tuple(r for r in read if not r.has_history)
             inputs = tuple(r for r in read if r.has_history)
             is_live = bool(read) and not remote and not any(r.is_durable for r in read)
-            is_in_memory = is_live and not Dependencies(graph).has_source_actor()
+            dependencies = Dependencies(graph)
+            is_in_memory = is_live and not dependencies.has_source_actor()
             if not is_in_memory:
                 _reject_queues(name, graph, hooks)
             if not read and not actors.names:
@@ -196,16 +205,22 @@ class OperatorWiring:
             _check_placeholders(name, read, written)
             require_choice_of_results(name, graph, inputs)
             timed = tuple(r for r in inputs if wants_progress(graph, r))
-            changes_keys = any(
-                _sets_key(stage) for operator in graph.operators() for stage in operator.stages
-            )
+            changes_keys = any(sets_key(stage) for operator in graph.operators() for stage in operator.stages)
             routes = tuple(known_routes(graph))
+            stateful = [own for own in dependencies.operators if not is_stateless(dependencies, own)]
+            needs = rebuild_needs(dependencies, read, stateful, has_side_effects=actors.has_side_effects)
+            version = (
+                sorted(source_digests(graph, dependencies).items()),
+                sorted(actor_definitions(dependencies, hooks.initial).items()),
+                sorted(route.schema.id for route in (*read, *written)),
+            )
             return cls(
                 build,
                 inputs,
                 written,
                 routes,
-                reset_state,
+                digest(version),
+                None if hooks.accepts_state_loss else needs,
                 None,
                 timed,
                 inner,
@@ -214,7 +229,7 @@ class OperatorWiring:
                 remote_ports=remote,
                 has_stateful_stages=is_stateful(graph),
                 keyless={r: keyless_policy(r, graph.operators()) for r in inputs},
-                table_inputs=frozenset(r for r in inputs if is_table(r, graph.operators())),
+                table_inputs=frozenset(r for r in read if r.is_durable and is_table(r, graph.operators())),
                 referred_inputs=tuple(r for operator in graph.operators() for r in _referred(operator)),
                 is_in_memory=is_in_memory,
                 actors=actors.names,
@@ -222,18 +237,11 @@ class OperatorWiring:
             )
 
 
-def _sets_key(stage: StageInfo) -> bool:
-    functions: list[str] = stage.config.get("functions", []) if stage.kind == "foreign" else []
-    return stage.kind == "key" or any(
-        function.startswith(("key ", "key_per_device ")) for function in functions
-    )
-
-
 def _has_keyed_state(stages: Iterable[StageInfo]) -> bool:
     """Return whether any of these stages has a state for the keys that enter the first one."""
     return any(
         stage.kind not in _WITHOUT_KEYED_STATE
-        for stage in itertools.takewhile(lambda stage: not _sets_key(stage), stages)
+        for stage in itertools.takewhile(lambda stage: not sets_key(stage), stages)
     )
 
 
@@ -308,6 +316,7 @@ def pipeline_spec(
         siblings = (ProducerId.of_task(TaskName(options.name, name), context.group) for name in others)
         return OperatorsTask(context, wiring, [sibling.producer(b"") for sibling in siblings])
 
+    has_live_events = not wiring.table_inputs.issuperset(wiring.live_inputs)
     return TaskSpec(
         TaskName(options.name, task),
         make,
@@ -319,13 +328,14 @@ def pipeline_spec(
         live_inputs=wiring.live_inputs,
         remote_ports=wiring.remote_ports,
         partitioner=partitioner,
-        resets_state=wiring.reset_state,
+        version=wiring.version,
+        rebuild_needs=wiring.rebuild_needs,
         start=options.reading(),
         is_replayable=not (wiring.has_actors or wiring.live_inputs),
         is_stateful=wiring.has_actors or wiring.has_stateful_stages,
-        limitation="actors" if wiring.has_actors else "live_inputs" if wiring.live_inputs else None,
+        limitation="actors" if wiring.has_actors else "live_inputs" if has_live_events else None,
         ordered_inputs=frozenset(route for route, policy in wiring.keyless.items() if policy != "first"),
-        table_inputs=wiring.table_inputs,
+        table_inputs=wiring.table_inputs.intersection(wiring.inputs),
         backfills=wiring.has_stateful_stages and not (wiring.has_actors or wiring.remote_ports),
         reads_progress=wiring.reads_progress,
         reported_outputs=wiring.reported_outputs,
@@ -381,7 +391,11 @@ class OperatorsTask(Task):
         #: how many results of actors the next step may deliver
         self._results_max = 1
         self._operators = SavedOperators(
-            self._graph, context.saved, hooks.initial, wiring.outputs, reset_state=wiring.reset_state
+            context,
+            hooks.initial,
+            (*wiring.inputs, *wiring.live_inputs),
+            wiring.outputs,
+            has_side_effects=actors.has_side_effects,
         )
         if self._operators.dropped:
             self._counters["states_dropped"] += len(self._operators.dropped)
@@ -562,13 +576,10 @@ class OperatorsTask(Task):
         return self._operators.lost
 
     def can_replay(self, kept: Collection[str]) -> bool:
-        """See `Task.can_replay`. What an actor has emitted by the clock is not stored."""
+        """See `Task.can_replay`."""
         graph = self._operators.dependencies
         rebuilt = graph.operators.keys() - kept
-        needed = (rebuilt | graph.before(rebuilt).operators) & graph.actors.keys()
-        return not self._actors.has_side_effects and not any(
-            is_clocked(stage) for name in needed for stage in graph.operators[name].stages
-        )
+        return not (self._actors.has_side_effects or depends_on_clock(graph, rebuilt))
 
     def restore_unchanged(self) -> None:
         """See `Task.restore_unchanged`."""

@@ -35,14 +35,14 @@ class PartitionInputs(TaskInputs):
         #: the batches whose progress is in the last work item
         self._reported_batches = 0
         rewind = graph.rewind
-        if rewind is not None and not rewind.is_reset and not reader.replay_until(rewind.passed):
+        if rewind is not None and not reader.replay_until(rewind.passed):
             graph.rebuild.missing.add(InputGap(ALL_INPUTS, rewind.began_ns))
 
     def is_replayed(self, rewind: Rewind) -> bool:
         """See `TaskInputs.is_replayed`."""
         reader = self._partition
         has_more = reader.has_reports or (reader.replays_earlier and not self.caught_up)
-        return super().is_replayed(rewind) and (self._is_at_new_event or not has_more)
+        return super().is_replayed(rewind) and not has_more
 
     def _not_passed(self, rewind: Rewind, batch: Batch) -> set[int]:
         """Its reader has left them out."""
@@ -125,7 +125,3 @@ class PartitionInputs(TaskInputs):
         """See `TaskInputs.committed`."""
         if offset is not None:
             self._partition.committed(offset)
-
-    def discard_earlier_assignments(self) -> None:
-        """See `TaskInputs.discard_earlier_assignments`."""
-        self._partition.discard_earlier_assignments()

@@ -18,6 +18,7 @@ from typing import Any, Final, Literal
 from msgspec import structs
 
 from meshfold_core.graph import Graph
+from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
@@ -27,6 +28,7 @@ from meshfold_mesh.consumers.pipelines.lookback import is_stateless, lookbacks, 
 from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, number_of
 from meshfold_mesh.consumers.pipelines.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.state_sources import unstored_inputs
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
@@ -86,8 +88,6 @@ class RebuildGaps:
         self._start_ns = 0
         if head.start:
             self._start_ns = ReaderOffset.decode(head.start).stream_offset.time_ns
-        elif rewind and rewind.is_reset and start and start.position.kind != "first":
-            self._start_ns = 0 if self._has_start_time else rewind.began_ns
         #: The inputs that this run's replay needs.
         self.replayed_inputs = spec.inputs
         if rewind and rewind.kept:
@@ -107,6 +107,20 @@ class RebuildGaps:
         inputs = (*self._spec.inputs, *self._spec.live_inputs)
         names = (name for name in graph.operators if name not in kept and not is_stateless(graph, name))
         return {name: rebuilt_from(graph, inputs, name) for name in names}
+
+    def lacks_stored_input(self, name: str) -> bool:
+        """Return whether the state of an operator depends on events that are not stored."""
+        return bool(unstored_inputs(self._dependencies, (*self._spec.inputs, *self._spec.live_inputs), name))
+
+    def outputs_only_of(self, inputs: Collection[Route[Any]]) -> list[str]:
+        """Return the addresses of the outputs that depend on some of these inputs, and on no other."""
+        graph = self._dependencies
+        return [
+            output.address
+            for output in self._spec.outputs
+            if (own := set(filter(graph.has_unknown_writer, graph.upstream([output]).routes)))
+            and own.issubset(inputs)
+        ]
 
     def lookbacks(self, kept: Collection[str] = ()) -> dict[str, int]:
         """Return the lookbacks of the outputs that depend on the state of the other operators."""
@@ -280,18 +294,24 @@ class RebuildGaps:
     def _record(self, route: Route[Any] | None, gap: Gap) -> None:
         self._records.add(b"", "" if route is None else route.text, gap, self._now_ns())
 
-    def reports_before(self, outputs: Sequence[OutputBatch]) -> list[OutputBatch]:
-        """Record the first result of each output that the missing input taints, and return its gap."""
+    def reports_before(self, outputs: Sequence[OutputBatch], kept_ns: int) -> list[OutputBatch]:
+        """Record the first result of each output that the missing input taints, and return its gap.
+
+        :param kept_ns: the results before this time are backfilled windows, which are only tainted
+        """
         spec = self._spec
         affected = self.missing.affected_until_ns
         reports: list[OutputBatch] = []
         for output in outputs if affected else ():
             until_ns = affected.get(output.address)
-            if until_ns is None or (index := first_partial(output.meta, until_ns)) is None:
+            if until_ns is None or first_partial(output.meta, until_ns) is None:
+                continue
+            route = next(route for route in spec.outputs if route.address == output.address)
+            events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
+            tainted = (own for own in events if Taint.STATE_PARTIAL in own.taints)
+            if (result := next((own for own in tainted if kept_ns <= own.time <= until_ns), None)) is None:
                 continue
             del affected[output.address]
-            route = next(route for route in spec.outputs if route.address == output.address)
-            (result,) = batch_events(route, output.meta, None, bytes(8), bytes(8), (), None, [index])
             self._record(
                 spec.inputs[0] if len(spec.inputs) == 1 else None, Gap(_CAUSE, result.time, result.time)
             )

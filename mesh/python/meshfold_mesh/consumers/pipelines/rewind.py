@@ -41,7 +41,7 @@ class Rewind(msgspec.Struct, array_like=True):
     since_ns: int | None = END_OF_TIME_NS
     #: The operators that get their saved state back at the end.
     kept: list[str] = []
-    #: Whether the task continues as a new consumer from the first new event, instead of from `passed`.
+    #: Unused. A reset that release 0.4 has begun continues as a rewind.
     is_reset: bool = False
     #: The outputs that a silent rewind continues, with the time of the first result that it publishes.
     #: The previous version had not closed those windows, so their results would be lost.

@@ -11,10 +11,9 @@ from typing import Any, Final
 from msgspec import structs
 
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.commands import moved, skipped_events
+from meshfold_mesh.consumers.commands import input_counts, moved, skipped_events
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_ns
 from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, MissingInput
-from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
@@ -36,8 +35,8 @@ __all__ = ("Rewinder",)
 REFILL_S: Final = 60.0
 #: Seconds that it waits for the results of actors.
 ACTORS_S: Final = 5.0
-#: Seconds after which a rewind is reported as a warning, because new events wait for it.
-SLOW_S: Final = 60.0
+#: Seconds after which a rewind is reported, because new events wait for it, and between two updates.
+SLOW_S: Final = 2.0
 #: A producer that has stored nothing for this long is offline. A quiet one reports every three minutes.
 SILENT_NS: Final = 300 * 10**9
 
@@ -50,11 +49,13 @@ class Rewinder:
         self._state = state
         self._inputs = inputs
         self._steps = steps
+        self._last_kept_ns = 0
         #: Whether this run has to end, and the offset at which the next one then starts.
         self._is_restarting = False
         self._next_offset: ReaderOffset | None = None
         #: When the replay ran out of events, by the clock of the event loop.
         self._drained_at: float | None = None
+        self._reported_ns = 0
 
     @property
     def _now_ns(self) -> int:
@@ -76,13 +77,18 @@ class Rewinder:
         self._steps.stop()
 
     def rebuild_lost_state(self) -> None:
-        """Rebuild the state that `reset_state` has discarded. Call it before the first step."""
+        """Rebuild the state that is missing or does not fit. Call it before the first step."""
         state = self._state
         current = state.rewind
         if (lost := state.task.lost_state()) is not None and state.head.has_offset:
             rewind = Rewind(self._passed, self._now_ns, kept=lost.kept if current is None else current.kept)
             if current is not None or self._can_rebuild(rewind):
                 rewind.continued = self._continued([*lost.retimed, *(current.continued if current else ())])
+                if state.extended_offset is not None:
+                    rewind.passed = state.extended_offset
+                    # No version has published the results of these inputs.
+                    for address in state.rebuild.outputs_only_of(state.unread_inputs):
+                        rewind.continued.setdefault(address, ALL_TIMES)
                 state.clear("changed")
                 self._begin(rewind)
             else:
@@ -91,21 +97,21 @@ class Rewinder:
             state.rebuild.add_unreplayed(current)
             self._end(current, current.passed)
         elif current is not None and current.is_silent:
-            live = {route for route in state.spec.live_inputs if not is_read_time(route)}
-            self._add_unreplayable(current, lambda inputs: bool(inputs & live))
+            self._add_unreplayable(current, lambda name, _: state.rebuild.lacks_stored_input(name))
 
-    def _add_unreplayable(self, rewind: Rewind, is_affected: Callable[[set[Route[Any]]], bool]) -> None:
+    def _add_unreplayable(self, rewind: Rewind, is_affected: Callable[[str, set[Route[Any]]], bool]) -> None:
         """Give a gap to the rebuilt operators with an input that a rewind cannot replay."""
         state = self._state
         rebuilt = state.rebuild.inputs_of_rebuilt(rewind.kept)
-        if operators := [name for name, inputs in rebuilt.items() if is_affected(inputs)]:
+        if operators := [name for name, inputs in rebuilt.items() if is_affected(name, inputs)]:
             state.head.missing.add(InputGap(ALL_INPUTS, rewind.began_ns, operators))
 
     def _continued(self, addresses: list[str]) -> dict[str, int]:
         """Return the time after the last result of each of these outputs, unless the output is new."""
         head = self._state.head
         known = (address for address in addresses if address in head.numbers)
-        return {address: head.marks.newest.get(address, 0) + 1 for address in known}
+        newest = head.marks.newest | self._state.closed.final_ns
+        return {address: newest.get(address, 0) + 1 for address in known}
 
     def _can_rebuild(self, rewind: Rewind, *, origins: bool = False) -> bool:
         """Return whether to replay. Only a user may have side effects repeated, with a seek.
@@ -129,22 +135,29 @@ class Rewinder:
             rewind.since_ns = None
         affected = state.head.missing.affected_until_ns if rewind.kept else {}
         state.head.missing = MissingInput(affected_until_ns=affected)
-        # A new input is read after the rewind, which is too late for a state that also has another one.
-        self._add_unreplayable(rewind, lambda inputs: len(inputs) > 1 and bool(inputs & state.new_inputs))
+        if state.extended_offset is None:
+            # A new input is read after the rewind, which is too late for a state that also has another one.
+            self._add_unreplayable(rewind, lambda _, own: len(own) > 1 and bool(own & state.new_inputs))
         state.head.rewind = rewind
         self._restart(state.head.first_offset)
+
+    def _expired_ns(self, command: ConsumerCommand) -> int:
+        return max(command.expired_ns, self._context.log.outboxes.expired_ns(self._state.spec.inputs))
+
+    async def prepare(self, command: ConsumerCommand) -> None:
+        """Read what `seek` needs, at any time before it. It raises the errors of `Node.history`."""
+        state = self._state
+        expired_ns = 0 if command.is_forward else self._expired_ns(command)
+        self._last_kept_ns = await state.kept.last_window_ns(self._context, state.graph, expired_ns)
 
     def seek(self, command: ConsumerCommand) -> None:
         """Apply a command. It raises the errors of `Task.clear`."""
         state = self._state
-        expired_ns = max(command.expired_ns, self._context.log.outboxes.expired_ns(state.spec.inputs))
-        command = structs.replace(command, expired_ns=expired_ns)
+        command = structs.replace(command, expired_ns=self._expired_ns(command))
         skipped = skipped_events(self._passed, state.spec.inputs, command)
         if command.is_forward:
             state.counters["skipped"] += skipped or 0
             self._seek_forward(command)
-        elif command.action == "reset":
-            self._reset(command)
         elif not command.is_downstream or self._inputs.superseded.outdated_ns < NEVER:
             self._seek_backward(command)
         if not command.is_downstream:
@@ -153,7 +166,6 @@ class Rewinder:
 
     def _seek_forward(self, command: ConsumerCommand) -> None:
         target = moved(self._passed, command)
-        assert target is not None
         if (rewind := self._state.rewind) is None:
             self._restart(target)
         elif command.time_ns is None:
@@ -162,6 +174,8 @@ class Rewinder:
         else:
             if not self._state.spec.remote_ports:
                 rewind.since_ns = max(rewind.since_ns or 0, command.time_ns)
+                kept = self._state.kept.saved
+                kept.since_ns = max(kept.since_ns, command.time_ns)
             self._restart(self._inputs.found_offset())
 
     def _recomputable(self, command: ConsumerCommand, since_ns: int) -> int | None:
@@ -175,7 +189,8 @@ class Rewinder:
             lookback_ns = max(
                 [window_ns(self._state.graph), *(ns for ns in lookbacks if ns < END_OF_TIME_NS)]
             )
-            since_ns = max(since_ns, min(self._now_ns, command.expired_ns + lookback_ns) + 10**6)
+            kept_ns = max(command.expired_ns + lookback_ns, self._last_kept_ns)
+            since_ns = max(since_ns, min(self._now_ns, kept_ns) + 10**6)
         return since_ns - since_ns % 10**6 if since_ns > 0 else None
 
     def _awaited(self, expired_ns: int) -> list[tuple[str, bytes]]:
@@ -214,30 +229,15 @@ class Rewinder:
         state.dead.cancel_redrives()
         results = (letter for letter in state.dead.find() if letter.id.startswith(RESULT_PREFIX))
         state.dead.remove(letter for letter in results if letter.at_ms >= (time_ns or 0) // 10**6)
-        self._begin(Rewind(self._passed, self._now_ns, time_ns, awaited=awaited))
+        rewind = Rewind(self._passed, self._now_ns, time_ns, awaited=awaited)
+        self._begin(rewind)
+        state.kept.begin(state.graph, max(0, since_ns), rewind, command.expired_ns)
 
     @property
     def _start_ns(self) -> int | None:
         """The event time that `since` names, or 0 for the first event. None if it names neither."""
         start = self._state.spec.start
         return 0 if start is None or start.position.kind == "first" else start.position.event_time_ns
-
-    def _reset(self, command: ConsumerCommand) -> None:
-        state = self._state
-        state.clear("all")
-        self._inputs.superseded.apply()
-        since_ns = None
-        if (start_ns := self._start_ns) is not None:
-            since_ns = self._recomputable(command, start_ns)
-            state.head.recompute(ALL_TIMES if since_ns is None else since_ns)
-            state.commands.gaps.recompute(since_ns or 0)
-        state.head.rewind = Rewind(self._passed, self._now_ns, since_ns, is_reset=True)
-        state.head.missing = MissingInput()
-        state.head.start = b""
-        self._inputs.discard_earlier_assignments()
-        del state.counters["missed"], state.counters["recovered"]
-        state.commands.gaps.accepted_missed = 0
-        self._restart(None)
 
     def end_if_replayed(self) -> None:
         """End the rewind or the backfill of this run if nothing is left to replay."""
@@ -266,7 +266,7 @@ class Rewinder:
         self._drained_at = self._drained_at or now
         read = self._inputs.offset()
         rebuild = self._state.rebuild
-        unread_ns = {} if rewind.is_reset else rewind.unread(read, self._state.rebuild.replayed_inputs)
+        unread_ns = rewind.unread(read, self._state.rebuild.replayed_inputs)
         if rebuild.awaits_refill(unread_ns):
             if not self._context.log.reachable:
                 self._drained_at = now
@@ -276,14 +276,21 @@ class Rewinder:
         if not (self._inputs.push_gaps() and self._inputs.release_results()):
             return
         if self._state.task.is_idle() or now >= self._drained_at + ACTORS_S:
-            self._end(rewind, read if rewind.is_reset else rewind.passed)
+            self._state.kept.end_replay(self._now_ns)
+            self._end(rewind, rewind.passed)
 
     def _report_if_slow(self, rewind: Rewind) -> None:
-        if self._now_ns - rewind.began_ns > SLOW_S * 1e9:
+        if self._now_ns - max(rewind.began_ns, self._reported_ns) > SLOW_S * 1e9:
+            self._reported_ns = self._now_ns
+            done, total = (
+                sum(count.events or 0 for count in input_counts(offset, self._state.spec.inputs))
+                for offset in (self._inputs.offset(), rewind.passed)
+            )
+            progress = f": {min(done, total)} of {total} events are replayed" if total else ""
             self._state.graph.problems.report(
                 "rewind",
-                "new events wait while it rebuilds its state",
-                fix="`meshfold consumer ls` shows the remaining lag",
+                f"new events wait while it rebuilds its state{progress}",
+                fix="wait for the rebuild to end",
                 severity="warning",
             )
 

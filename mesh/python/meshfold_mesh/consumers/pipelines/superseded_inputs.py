@@ -17,7 +17,7 @@ from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.supersessions import KnownSupersessions, state_of
 from meshfold_mesh.member.route_claims import parse_address
-from meshfold_mesh.protocol.gaps import seek_command
+from meshfold_mesh.protocol.gaps import rewind_command
 from meshfold_mesh.protocol.supersessions import NEVER, Supersession
 from meshfold_native import clear_recomputed, limit_report
 
@@ -52,6 +52,9 @@ class SupersededInputs:
             if events is not None and record is None and route not in self._graph.spec.table_inputs:
                 events = [event for event in item.events if Taint.STATE_RECOMPUTED not in event.taints]
                 self.on_skipped(state_of(batch))
+                saved = self._graph.kept.saved
+                times_ns = (event.time for event in item.events if Taint.STATE_RECOMPUTED in event.taints)
+                saved.skipped_ns = min([saved.skipped_ns, *times_ns])
             if item.events if events is None else events:
                 selected.append(item if events is None else replace(item, events=events))
         return selected
@@ -78,7 +81,8 @@ class SupersededInputs:
     @property
     def outdated_ns(self) -> int:
         """The event time from which on it has read superseded results, or `NEVER`."""
-        return min(self._applied.unapplied(self._inputs, self._known), default=(NEVER,))[0]
+        since_ns = min(self._applied.unapplied(self._inputs, self._known), default=(NEVER,))[0]
+        return NEVER if since_ns == NEVER else min(since_ns, self._graph.kept.saved.skipped_ns)
 
     def check(self, node: str, *, will_rewind: bool) -> None:
         """Report a problem if it has read superseded results, and no command is going to correct it.
@@ -90,9 +94,9 @@ class SupersededInputs:
         if earliest is None or will_rewind:
             problems.clear("superseded")
             return
-        since_ns, address, _ = earliest
+        address = earliest[1]
         problems.report(
             "superseded",
             f"it has read results of {parse_address(address).short} that a rewind has superseded",
-            fix=f"run `{seek_command(self._graph.spec.name.consumer, since_ns, node)}`",
+            fix=f"run `{rewind_command(self._graph.spec.name.consumer, self.outdated_ns, node)}`",
         )

@@ -17,6 +17,7 @@ from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
+from meshfold_mesh.consumers.pipelines.state_sources import RebuildNeeds
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold_mesh.log.options import ReadOptions
 from meshfold_mesh.member.consumer_names import TaskName
@@ -35,19 +36,23 @@ __all__ = (
 #: The minimum time between two commits of a graph, in seconds. Outputs within that time share a commit.
 COMMIT_S: Final = 0.02
 
-#: What a task discards for a rewind: the state of its changed operators, of all, or also its dead letters.
-Clearing = Literal["changed", "state", "all"]
+#: What a task discards for a rewind: the state of its changed operators, or of all.
+Clearing = Literal["changed", "state"]
 #: The actions that deliver progress reports, each with the number of events that precede it in a step.
 JoinedReports = Sequence[tuple[int, Callable[[], None]]]
 
 
 class LostState(NamedTuple):
-    """The effect of `reset_state` on the operators of a task."""
+    """The effect of a new version on the operators of a task."""
 
     #: the operators that need no rebuild
     kept: list[str]
     #: the addresses of the outputs whose windows may close at other times than in the previous version
     retimed: list[str]
+    #: which saved state is discarded and why, or an empty string if there are only new operators
+    change: str
+    #: what it takes to replace that state
+    needs: RebuildNeeds
 
 
 class Task(ABC):
@@ -152,7 +157,7 @@ class Task(ABC):
         return False
 
     def lost_state(self) -> LostState | None:
-        """Return what has to be rebuilt, if `reset_state` has discarded the state of an operator."""
+        """Return what has to be rebuilt, if the saved state of an operator is missing or does not fit."""
         return None
 
     def can_replay(self, kept: Collection[str]) -> bool:
@@ -236,6 +241,9 @@ class TaskContext:
     push_gap: Callable[[Event[Any]], object] = bool
     #: the producer group of its outputs; empty without failover
     group: bytes = b""
+    #: the inputs that the previous version did not have, and those of them that no version has had
+    new_inputs: Collection[Route[Any]] = ()
+    unread_inputs: Collection[Route[Any]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +268,10 @@ class TaskSpec:
     kind: ConsumerKind = "pipeline"
     #: see `TaskDefinition`
     partitioner: Partitioner | None = None
-    resets_state: bool = False
+    version: bytes = b""
+    #: what it takes to rebuild all its state. None if a new version may lose that
+    rebuild_needs: RebuildNeeds | None = None
+    #: whether its state depends only on its stored inputs
     is_replayable: bool = False
     #: whether it is a pipeline with a stateful stage or an actor
     is_stateful: bool = False

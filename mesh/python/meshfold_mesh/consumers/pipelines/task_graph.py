@@ -7,7 +7,7 @@ from __future__ import annotations
 import math
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from meshfold_core.durations import to_seconds
@@ -27,6 +27,8 @@ from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
+from meshfold_mesh.consumers.pipelines.closed_windows import ClosedWindows
+from meshfold_mesh.consumers.pipelines.kept_results import KeptResults
 from meshfold_mesh.consumers.pipelines.lookback import window_ns
 from meshfold_mesh.consumers.pipelines.rebuild_gaps import RebuildGaps
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
@@ -103,16 +105,14 @@ class TaskGraph:
         producer_id = self.producer_id = checkpoints.producer_id.with_incarnation(head.incarnation)
         #: The rewind that this run replays. `head.rewind` is that of the next run.
         self.rewind = rewind = head.rewind
-        #: The inputs that the previous version did not have.
-        self.new_inputs = {
-            route for route in spec.inputs if head.has_offset and route.address not in head.inputs
-        }
+        self._compare_with_previous(saved)
         self.commands = AppliedCommands.of(saved)
         if not head.has_offset:
             self._apply_since(clock.now()[0])
         #: The backfill of this run.
-        self.backfill = head.backfill if rewind is None or rewind.is_reset else None
+        self.backfill = head.backfill if rewind is None else None
         self.repeats = repeats
+        self.kept = KeptResults(spec.outputs, saved, self.commands.gaps, rewind)
         head.is_replaying |= bool(self.new_inputs) or not head.has_offset
         self._filter = self._result_filter()
         graph = Graph(
@@ -167,6 +167,8 @@ class TaskGraph:
                 head.epoch_seed,
                 self.push_gap,
                 producer_id.group,
+                self.new_inputs,
+                self.unread_inputs,
             )
         )
         # While it replays, readers still have to wait for the origins of its earlier state.
@@ -190,6 +192,19 @@ class TaskGraph:
             now_ns=lambda: clock.now()[0],
         )
 
+    def _compare_with_previous(self, saved: Mapping[str, bytes]) -> None:
+        head = self.head
+        #: The inputs that the previous version did not have, and those that no version has had.
+        self.new_inputs = {
+            route for route in self.spec.inputs if head.has_offset and route.address not in head.inputs
+        }
+        self.unread_inputs = {route for route in self.new_inputs if route.address not in head.numbers}
+        #: The offset up to which a rebuild replays, if that includes the new inputs.
+        self.extended_offset: ReaderOffset | None = None
+        self.closed = ClosedWindows(self.spec.outputs, saved)
+        if head.rewind is not None and not head.rewind.is_silent:
+            self.closed.clear()
+
     def _prepare_replay(self) -> None:
         if self.repeats is not None:
             self.repeats.attach(self.graph, self.head.first_inputs_ns, self.head.marks.newest)
@@ -200,7 +215,9 @@ class TaskGraph:
             return None
         continued = self.rewind.continued if self.rewind is not None and self.backfill is None else {}
         since_ns = {
-            route: min(max(times), continued.get(route.address, END_OF_TIME_NS))
+            route: min(
+                max(times), continued.get(route.address, END_OF_TIME_NS), self.kept.since_ns(route.address)
+            )
             for route in self.spec.outputs
         }
         return ResultFilter(since_ns, self.head.incarnation, self.head.numbers, os.urandom(8))
@@ -290,8 +307,6 @@ class TaskGraph:
         """Have the task begin empty after the next commit. It raises the errors of `Task.clear`."""
         self.task.clear(clearing)
         self.record_gaps()
-        if clearing == "all":
-            self.dead.remove(self.dead.find(), "read_again")
 
     def close(self) -> None:
         """End the task and its graph. It may take long if the task `has_workers`."""
@@ -369,7 +384,7 @@ class TaskGraph:
         parts = self.task.save(whole=whole)
         head = self.head
         outputs = self._take_outputs()
-        gaps = self.rebuild.reports_before(outputs)
+        gaps = self.rebuild.reports_before(outputs, self.kept.backfilled_until_ns)
         if (progress := self.task.progress) is not None:
             if self.repeats is not None and self.repeats.needs_reset and self.rewind is None:
                 self.repeats.needs_reset = False
@@ -385,7 +400,7 @@ class TaskGraph:
         self.record_gaps()
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
-        if self.rewind is not None and not self.rewind.is_reset:
+        if self.rewind is not None:
             for name in self.counters.keys() & _COUNTED_ONCE:
                 self.counters[name] = head.counters.get(name, 0)
         record_losses(self.spec.name, self.counters, head.counters, self._clock.now()[0] // 10**6)
@@ -398,8 +413,10 @@ class TaskGraph:
         return {
             **parts,
             **self.dead.save(whole=whole),
+            **self.kept.parts,
             **self.commands.parts,
             **head.parts,
+            **self.closed.parts,
             **self.offset.capture(offset, whole=whole),
         }, outputs
 
@@ -414,8 +431,13 @@ class TaskGraph:
     def _take_outputs(self) -> list[OutputBatch]:
         outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
         repeats = [
-            set[int]() if self.repeats is None else self.repeats.repeats_in(output) for output in outputs
+            self.closed.repeats_in(output).union(
+                () if self.repeats is None else self.repeats.repeats_in(output)
+            )
+            for output in outputs
         ]
+        for output, omitted in zip(outputs, repeats, strict=True):
+            omitted.update(self.kept.omitted_in(output, self._clock.now()[0]))
         if self._filter is None and any(repeats):
             since_ns = dict.fromkeys(self.spec.outputs, ALL_TIMES)
             self._filter = ResultFilter(

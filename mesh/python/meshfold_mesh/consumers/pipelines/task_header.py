@@ -54,7 +54,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
     rewind: Rewind | None = None
     marks: ResultMarks = msgspec.field(default_factory=ResultMarks)
     missing: MissingInput = msgspec.field(default_factory=MissingInput)
-    #: It pauses during a rewind, except that of a reset.
+    #: It pauses during a rewind.
     backfill: Rewind | None = None
     #: When the last input was stored, in ns since 1970. 0 before the first.
     stored_ns: int = 0

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import repeat, takewhile
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from msgspec import structs
@@ -68,7 +68,7 @@ BATCHES_MAX: Final = 64
 EVENTS_MAX: Final = 256
 SPAN_NS: Final = 10**9
 TOO_LATE: Final = (
-    "it was redriven after its window had closed: `meshfold consumer seek --to first` recomputes the windows"
+    "it was redriven after its window had closed: `meshfold consumer rewind` recomputes the windows"
 )
 
 
@@ -148,8 +148,6 @@ class TaskInputs(ABC):
         self._refusals = context.diagnostics.refusals
         #: Whether the offset at which a new task starts has yet to be recorded.
         self._is_new = not graph.head.has_offset
-        #: Whether the replay of a reset has reached an event that the task had not passed.
-        self._is_at_new_event = False
         self._tables = StoredTables(
             context, graph, reads_outboxes=isinstance(reader, LogReader) and reader.reads_outboxes
         )
@@ -247,7 +245,7 @@ class TaskInputs(ABC):
         current = CurrentBatch(batch, stream_offset)
         if batch.has_reader_reports and batch.count and self._graph.spec.reads_progress:
             rewind = self._graph.rewind
-            if rewind is None or rewind.is_reset or covered(rewind.passed, batch):
+            if rewind is None or covered(rewind.passed, batch):
                 item = WorkItem([], action=partial(self._push_report, batch, b""))
                 self._batches.append(
                     CurrentBatch(structs.replace(batch, count=0), stream_offset, deque([item]))
@@ -269,7 +267,7 @@ class TaskInputs(ABC):
         if batch.has_reader_reports:
             self._graph.rebuild.check_batch(batch)
             rewind = self._graph.rewind
-            if rewind is not None and not rewind.is_reset:
+            if rewind is not None:
                 # The next run continues from another offset, whose reader would never end the wait.
                 batch = structs.replace(batch, is_missing=None)
             if rewind is not None and batch.gaps:
@@ -294,6 +292,10 @@ class TaskInputs(ABC):
         if rebuild.missing.pending and self._graph.task.act(rebuild.push):
             rebuild.pushed()
         return not rebuild.missing.pending
+
+    def keeps_windows(self) -> bool:
+        """See `UnreadInputs.keeps_windows`."""
+        return self._unread.keeps_windows()
 
     def release_results(self) -> bool:
         """Stop waiting for unread input, at the end of a rewind. Return False if that has to be retried."""
@@ -384,7 +386,7 @@ class TaskInputs(ABC):
             description = dead.description_of(letter)
             self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
             return self._redriven_item(letter, converted_item(event, description))
-        if dead.is_full or self._is_at_new_event:
+        if dead.is_full:
             await asyncio.sleep(FULL_S)
             return None
         is_new = not self._batches
@@ -401,7 +403,7 @@ class TaskInputs(ABC):
         if is_new and self._may_read_ahead():
             await self._read_ahead()
         if self._batches and (items := self._batches[0].items):
-            return self._joined_item() or self._replayed_part(self._batches[0].batch, items[0])
+            return self._joined_item() or items[0]
         if (
             self._graph.commands.skip_rules
             and self._graph.rewind is None
@@ -464,26 +466,12 @@ class TaskInputs(ABC):
             if start is not None and start.position.kind in ("last", "seq"):
                 self._graph.head.start = self.offset().encode()
 
-    def _replayed_part(self, batch: Batch, item: WorkItem) -> WorkItem | None:
-        """Return an item or, in the replay of a reset, its leading events that the task had passed."""
-        if (rewind := self._graph.rewind) is None or not rewind.is_reset:
-            return item
-        if batch.is_progress:
-            self._is_at_new_event = not self._is_replayed_report(batch)
-            return None if self._is_at_new_event else item
-        if item.action is not None:
-            return item
-        numbers = covered(rewind.passed, batch)
-        events = list(takewhile(lambda event: event.seq in numbers, item.events))
-        self._is_at_new_event = not events
-        return replace(item, events=events) if events else None
-
     def is_replayed(self, rewind: Rewind) -> bool:
         """Return whether no stored event is left for a rewind."""
         if any(self._graph.dead.redriven()) or self._tables.is_loading:
             return False
-        if self._is_at_new_event or self._batches or self.is_seeking:
-            return self._is_at_new_event
+        if self._batches or self.is_seeking:
+            return False
         read = self.reader.offset
         # Entries can have the same time.
         end = max(rewind.passed.furthest, ((rewind.passed.since_ns or 0) - 1, 0))
@@ -501,7 +489,7 @@ class TaskInputs(ABC):
         if not (rewind or graph.backfill or graph.commands.skip_rules or graph.head.marks.recomputed):
             return decoded
         events = [event for item in decoded.items for event in item.events]
-        if rewind is None or rewind.is_reset:
+        if rewind is None:
             omitted, count = skipped_numbers(graph.commands.skip_rules, batch, events)
             graph.counters[SKIPPED_BY_TIME] += count
             if count and graph.spec.reads_progress:
@@ -688,10 +676,6 @@ class TaskInputs(ABC):
 
     def committed(self, offset: ReaderOffset | None) -> None:
         """Record that a checkpoint with a `found_offset` is stored."""
-        return
-
-    def discard_earlier_assignments(self) -> None:
-        """Record that the next run starts as a new consumer."""
         return
 
     async def aclose(self) -> None:

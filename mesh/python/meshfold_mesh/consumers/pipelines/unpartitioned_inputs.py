@@ -140,10 +140,9 @@ class UnpartitionedInputs(TaskInputs):
 
     async def _decode(self, current: CurrentBatch) -> None:
         batch = current.batch
-        rewind = self._graph.rewind
         if not batch.is_progress:
             self._begin(current, await self._decoder.decode(batch))
-        elif self._is_replayed_report(batch) or (rewind is not None and rewind.is_reset):
+        elif self._is_replayed_report(batch):
             push = partial(self._push_report, batch, batch.meta)
             current.items = deque([WorkItem([], action=push, needs_checkpoint=False)])
         else:

@@ -6,7 +6,7 @@ It makes the oldest windows of the producer with the most of them final, so that
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Final
 
 from meshfold_core.errors import TooLarge
@@ -27,19 +27,23 @@ OUTPUTS_PART: Final = 0.1
 
 
 class WindowSizeLimit:
-    """The limit for one run."""
+    """The limit for one run.
 
-    def __init__(self, state: TaskGraph, checkpoints: Checkpoints) -> None:
+    :param keeps_windows: see `UnreadInputs.keeps_windows`
+    """
+
+    def __init__(self, state: TaskGraph, checkpoints: Checkpoints, keeps_windows: Callable[[], bool]) -> None:
+        self._keeps_windows = keeps_windows
         self._state = state
         self._checkpoints = checkpoints
         self._limit_bytes = checkpoints.limit_bytes if state.spec.reads_progress else None
-        self._has_shed = False
+        self._is_at_limit = False
 
     def enforce(
         self, offset: ReaderOffset | None, parts: SavedParts, outputs: list[OutputBatch]
     ) -> SavedParts:
         """Return the parts to commit in the place of these. Further outputs are appended to `outputs`."""
-        self._has_shed = False
+        self._is_at_limit = False
         if (limit_bytes := self._limit_bytes) is None:
             return parts
         sizes = self._checkpoints.state.sizes
@@ -51,11 +55,19 @@ class WindowSizeLimit:
         ):
             # Increments may replace rows or add them, so only the whole state shows its size.
             parts = self._capture(offset, outputs)
+        if (
+            sizes(parts)[0] > SHED_PART * limit_bytes
+            and self._state.task.has_windows
+            and self._keeps_windows()
+        ):
+            self._is_at_limit = True
+            self._report(is_large=False)
+            return parts
         self._report(is_large=sizes(parts)[0] >= WARNING_PART * limit_bytes)
         for _ in range(ROUNDS_MAX):
             if sizes(parts)[0] <= SHED_PART * limit_bytes or not self._state.task.shed():
                 break
-            self._has_shed = True
+            self._is_at_limit = True
             parts = self._capture(offset, outputs)
             if sum(output.size_bytes for output in outputs) > OUTPUTS_PART * limit_bytes:
                 break
@@ -67,7 +79,7 @@ class WindowSizeLimit:
         try:
             yield
         except TooLarge as error:
-            if self._has_shed and events > 1:
+            if self._is_at_limit and events > 1:
                 error.fields["because"] = "step"
             raise
 

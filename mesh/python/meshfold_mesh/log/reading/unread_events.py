@@ -1,6 +1,6 @@
 """Finds the earliest event times that are still ahead of a replay, so that no result is final without them.
 
-The store is not in the order of event time: a refill stores one producer's history after another's, and a new
+The store is not in the order of event time: a refill stores one producer's history after another's, and any
 device may bring a backlog. A replay therefore reads the times of its input first, without decoding any value.
 The index cannot replace that, because it covers neither mirrors nor the last block of each writer.
 """
@@ -9,22 +9,22 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.graph import Graph
-from meshfold_core.model.route import Route
+from meshfold_core.model.route import Route, max_age_ns
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.offset import PRODUCERS_MAX
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
-from meshfold_native import STORE_PRODUCER, Report, batch_times, push_progress, report_gaps
+from meshfold_native import STORE_PRODUCER, Report, batch_order, push_progress, report_gaps
 
-__all__ = ("RouteReport", "StoredTimes", "UnreadEvents", "has_one_writer", "release_report")
+__all__ = ("OldEvent", "RouteReport", "StoredTimes", "UnreadEvents", "has_one_writer", "release_report")
 
 #: The first size of a section, in events. Each batch counts as some more.
 SECTION_EVENTS: Final = 1024
@@ -35,6 +35,20 @@ TIMES_MAX: Final = 131_072
 REPEAT_NS: Final = 3600 * 10**9
 #: The start of 2001. Earlier times are taken for those of a clock that was never set, and hold nothing back.
 CLOCK_SET_NS: Final = 978_307_200 * 10**9
+#: An event that is stored behind one that is later by more than this is an `OldEvent`.
+DISORDER_NS: Final = 60 * 10**9
+
+
+class OldEvent(NamedTuple):
+    """An event for which a replay keeps the windows of the preceding events open."""
+
+    time_ns: int
+    route: str
+    sender: bytes
+
+
+def _oldest(*events: OldEvent | None) -> OldEvent | None:
+    return min(filter(None, events), default=None)
 
 
 class RouteReport(NamedTuple):
@@ -46,9 +60,12 @@ class RouteReport(NamedTuple):
 
     def push(self, graph: Graph, given: Route[Any]) -> None:
         """Deliver it to a graph that reads its route as `given`. Raises `DecodeError` if it is malformed."""
-        address = self.route.addr
-        device = given.addr.device_of(address) if given.placeholders and not address.placeholders else None
-        push_progress(graph, given, self.content, self.producer, address.tag, device)
+        device = _device_of(self.route, given)
+        push_progress(graph, given, self.content, self.producer, self.route.addr.tag, device)
+
+
+def _device_of(route: Route[Any], given: Route[Any]) -> str | None:
+    return given.addr.device_of(route.addr) if given.placeholders and not route.addr.placeholders else None
 
 
 def release_report(route: Route[Any]) -> RouteReport:
@@ -73,14 +90,12 @@ class _Section:
     own: dict[bytes, int] = field(default_factory=dict[bytes, int])
     earliest_ns: dict[Route[Any], int] = field(default_factory=dict[Route[Any], int])
     size: int = 0
+    oldest: OldEvent | None = None
+    #: the latest event time up to its end
+    newest_ns: int = 0
 
     def add_time(self, route: Route[Any], time_ns: int) -> None:
         self.earliest_ns[route] = min(time_ns, self.earliest_ns.get(route, time_ns))
-
-    def add_times(self, batch: Batch) -> None:
-        with contextlib.suppress(DecodeError):
-            if times_ns := [time_ns for time_ns in batch_times(batch.meta) if time_ns >= CLOCK_SET_NS]:
-                self.add_time(batch.route, min(times_ns))
 
     def add_retirement_gaps(self, report: Batch) -> None:
         """A replacement states the gap before its first event, and no origin makes results wait for that."""
@@ -93,6 +108,8 @@ class _Section:
         self.end = max(self.end, later.end)
         self.own |= later.own
         self.size += later.size
+        self.oldest = _oldest(self.oldest, later.oldest)
+        self.newest_ns = later.newest_ns
         for route, time_ns in later.earliest_ns.items():
             self.add_time(route, time_ns)
 
@@ -101,15 +118,21 @@ class StoredTimes:
     """The event times of what was stored after an offset.
 
     :param input_time: see `input_time_of`
+    :param since_ns: earlier events hold nothing back
     """
 
-    def __init__(self, input_time: Callable[[Batch], int] = attrgetter("stored_ns")) -> None:
+    def __init__(
+        self, input_time: Callable[[Batch], int] = attrgetter("stored_ns"), since_ns: int = 0
+    ) -> None:
+        self._since_ns = max(since_ns, CLOCK_SET_NS)
         self._input_time = input_time
         self.sections = [_Section()]
         #: by route and producer: when its last events were stored
         self.producers = defaultdict[Route[Any], dict[bytes, int]](dict)
-        #: the routes on which events of a producer follow its later ones
+        #: the routes on which events follow later ones, or are older than their `max_age`
         self.reordered = set[Route[Any]]()
+        self.events = 0
+        self._newest_ns: dict[Route[Any], int] = {}
         self._section_size = SECTION_EVENTS
         self._times = 0
         #: the starts of the gaps since the last events
@@ -117,13 +140,18 @@ class StoredTimes:
 
     @classmethod
     async def read(
-        cls, reader: LogReader, now_ns: int, is_online: Callable[[], bool], input_time: Callable[[Batch], int]
+        cls,
+        reader: LogReader,
+        now_ns: int,
+        is_online: Callable[[], bool],
+        input_time: Callable[[Batch], int],
+        since_ns: int,
     ) -> StoredTimes:
         """Read what is stored now, and close the reader.
 
         It ends early at an error, which the replay meets as well. A node that is offline reads its outboxes.
         """
-        times = cls(input_time)
+        times = cls(input_time, since_ns)
         reader.include_gaps()
         async with reader:
             with contextlib.suppress(MeshfoldError):
@@ -162,7 +190,7 @@ class StoredTimes:
             section.end = batch.stored_ns, batch.seq
         if len(producers) < PRODUCERS_MAX or batch.producer in producers:
             producers[batch.producer] = self._input_time(batch)
-        section.add_times(batch)
+        self._add_times(section, batch)
         while self._gaps.earliest_ns:
             section.add_time(*self._gaps.earliest_ns.popitem())
 
@@ -170,7 +198,31 @@ class StoredTimes:
         """Add the batch before the offset."""
         if batch.count:
             self.producers[batch.route].setdefault(batch.producer, self._input_time(batch))
-            self.sections[0].add_times(batch)
+            # Its order among the others is not known.
+            self.reordered.add(batch.route)
+            self._add_times(self.sections[0], batch)
+
+    def _add_times(self, section: _Section, batch: Batch) -> None:
+        self.events += batch.count
+        try:
+            order = batch_order(batch.meta, self._since_ns)
+        except DecodeError:
+            return
+        if order is None:
+            return
+        earliest_ns, latest_ns, is_sorted = order
+        route = batch.route
+        section.add_time(route, earliest_ns)
+        newest_ns = self._newest_ns.get(route, 0)
+        self._newest_ns[route] = max(newest_ns, latest_ns)
+        if (age_ns := max_age_ns(route.max_age)) is not None:
+            newest_ns = max(newest_ns, batch.stored_ns - age_ns)
+        if earliest_ns < newest_ns or not is_sorted:
+            self.reordered.add(route)
+        before_ns = section.newest_ns
+        section.newest_ns = max(before_ns, min(latest_ns, batch.stored_ns))
+        if earliest_ns < (before_ns if is_sorted else section.newest_ns) - DISORDER_NS:
+            section.oldest = _oldest(section.oldest, OldEvent(earliest_ns, route.text, batch.sender))
 
     def _begin_section(self) -> None:
         sections = self.sections
@@ -181,7 +233,7 @@ class StoredTimes:
             del sections[1::2]
             self._section_size *= 2
             self._times = sum(len(section.earliest_ns) + 8 for section in sections)
-        sections.append(_Section())
+        sections.append(_Section(newest_ns=sections[-1].newest_ns))
 
 
 class UnreadEvents:
@@ -189,28 +241,46 @@ class UnreadEvents:
 
     The results that devices share wait for the whole input. Those of one device wait only if its route has
     several producers, or is out of order.
+
+    :param merged: those of `routes` that may have the same keys, and so wait for each other
+    :param holds_all: whether any route may have late events, although its stored times do not show that
     """
 
-    def __init__(self, routes: Sequence[Route[Any]], times: StoredTimes) -> None:
+    def __init__(
+        self,
+        routes: Sequence[Route[Any]],
+        times: StoredTimes,
+        merged: Container[Route[Any]] = (),
+        *,
+        holds_all: bool = False,
+    ) -> None:
         given = RouteFinder(routes).given
         several = {route for route, producers in times.producers.items() if len(producers) > 1}
-        several |= times.reordered
+        several |= times.producers.keys() if holds_all else times.reordered
+        by_device = defaultdict[str | None, list[Route[Any]]](list)
+        for route in times.producers:
+            if given(route) in merged:
+                by_device[_device_of(route, given(route))].append(route)
+        groups = {route: group for group in by_device.values() if len(group) > 1 for route in group}
+        several |= groups.keys()
+        oldest: OldEvent | None = None
         earliest_ns: dict[Route[Any], int] = {}
 
         def report(route: Route[Any]) -> RouteReport:
             content = Report().unread(earliest_ns.get(route), route in several).encode()
             return RouteReport(route, STORE_PRODUCER, content)
 
-        #: each with the reports that apply after it
-        self._sections = deque[tuple[_Section, list[RouteReport]]]()
+        #: each with the reports that apply after it, and the oldest event from its start on
+        self._sections = deque[tuple[_Section, list[RouteReport], OldEvent | None]]()
         for section in reversed(times.sections):
             after: dict[Route[Any], RouteReport] = {}
             for route, time_ns in section.earliest_ns.items():
-                held = route if route in several else given(route)
-                if time_ns < earliest_ns.get(held, time_ns + 1):
-                    after.setdefault(held, report(held))
-                    earliest_ns[held] = time_ns
-            self._sections.appendleft((section, list(after.values())))
+                for held in groups.get(route) or [route if route in several else given(route)]:
+                    if time_ns < earliest_ns.get(held, time_ns + 1):
+                        after.setdefault(held, report(held))
+                        earliest_ns[held] = time_ns
+            oldest = _oldest(oldest, section.oldest)
+            self._sections.appendleft((section, list(after.values()), oldest))
         #: the routes for which results wait
         self.routes = list(earliest_ns)
         #: the reports that precede the first event
@@ -228,6 +298,14 @@ class UnreadEvents:
         """Whether all were read."""
         return not self._sections
 
+    @property
+    def awaited(self) -> OldEvent | None:
+        """The oldest unread event, if it keeps windows open."""
+        if not self._sections:
+            return None
+        section, _, oldest = self._sections[0]
+        return oldest if oldest and oldest.time_ns < section.newest_ns else None
+
     def record(self, batch: Batch) -> None:
         """Record that the events of a batch were processed."""
         if self._own and batch.count and batch.source in self._own:
@@ -237,7 +315,7 @@ class UnreadEvents:
         """Return the reports that are due when all entries up to one were processed."""
         reports: list[RouteReport] = []
         while self._sections:
-            section, after = self._sections[0]
+            section, after, _ = self._sections[0]
             if section.end > (done.time_ns, done.seq) or any(
                 self._own[source] < seq for source, seq in section.own.items()
             ):

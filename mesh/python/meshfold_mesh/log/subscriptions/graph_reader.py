@@ -25,7 +25,6 @@ from meshfold_mesh.log.reading.seeker import Seeker, has_passed
 from meshfold_mesh.log.reading.unread_events import (
     RouteReport,
     UnreadEvents,
-    has_one_writer,
     release_report,
 )
 from meshfold_mesh.log.subscriptions.incoming import DurableReader
@@ -288,8 +287,7 @@ class ReplayReader(StreamReader):
         """Hold back the results that depend on a batch, or on the stored events after it."""
         reader = self._log_reader
         assert reader is not None
-        is_in_order = has_one_writer([self.route], reader.route_states) and not batch.is_missing
-        if (is_in_order and not self._order.has_several) or not wants_progress(self._graph, self.route):
+        if not wants_progress(self._graph, self.route):
             return
         times = await self._log.stored_times(
             [self.route], reader.offset.copy(), attrgetter("stored_ns"), own=True

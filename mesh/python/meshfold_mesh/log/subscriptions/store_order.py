@@ -26,11 +26,6 @@ class StoreOrder:
         self._positions: dict[Callable[[], bool], int] = {}
         self._moved = asyncio.Event()
 
-    @property
-    def has_several(self) -> bool:
-        """Whether there is more than one reader."""
-        return len(self._positions) > 1
-
     def add(self, has_more: Callable[[], bool]) -> None:
         """Add a reader, before any of them waits."""
         self._positions[has_more] = 0

@@ -71,11 +71,8 @@ class NodePipelineEnds(NamedTuple):
         name = pipeline.name or default_name(pipeline.outputs[0].text)
         common: dict[str, Any] = dict(arguments)
         by = common.pop("by", None)
-        reset_state = common.pop("reset_state", False)
         options = ConsumerOptions.of(name, **common)
-        wiring = OperatorWiring.of(
-            name, pipeline.install, pipeline.outputs, reset_state=reset_state, inputs=pipeline.inputs
-        )
+        wiring = OperatorWiring.of(name, pipeline.install, pipeline.outputs, inputs=pipeline.inputs)
         tasks = pipeline_tasks(options, wiring, by)
         return self.declare_once(
             f"the consumer {name}",

@@ -64,6 +64,7 @@ from meshfold_mesh.protocol.consumers import (
     SetTasks,
     SubmitCommand,
     TaskPage,
+    command_name,
 )
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.partition import Partition
@@ -582,7 +583,9 @@ class ConsumerRecords:
         self._audit.record(sender.name, f"{action} consumer", short, True, " ".join(consumer).strip())
 
     async def _submit(self, sender: Identity, query: SubmitCommand) -> Downstream:
-        records = await self._controlled(sender, query.consumer, query.action, is_dry_run=query.is_dry_run)
+        records = await self._controlled(
+            sender, query.consumer, command_name(query.action), is_dry_run=query.is_dry_run
+        )
         readers = {key: record for key, record in records.items() if not record.is_removed}
         name = query.consumer.name
         is_backward = query.action in ("seek_backward", "reset")
@@ -592,7 +595,7 @@ class ConsumerRecords:
                 waiting = self._command(key)
                 if waiting and waiting.id != query.id and not (waiting.is_downstream and is_backward):
                     raise WiringError(
-                        f"the consumer {name} has not applied the command {waiting.action} yet",
+                        f"the consumer {name} has not applied the command {command_name(waiting.action)} yet",
                         fix="start it if it is stopped, and let any rewind upstream finish;"
                         " or cancel that command with `meshfold consumer cancel`",
                         item=name,
@@ -641,7 +644,7 @@ class ConsumerRecords:
         )
         commands = {task_key(*key, task.task): command for key in corrected for task in topology.tasks[key]}
         for consumer in () if query.is_dry_run else corrected:
-            self._audit_command(sender, "seek_backward", consumer, topology.tasks[consumer][0].routes)
+            self._audit_command(sender, "rewind", consumer, topology.tasks[consumer][0].routes)
         since_ns = query.time_ns or 0
         shown = [
             DownstreamConsumer(
@@ -721,9 +724,7 @@ def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
         raise WiringError(f"{name} is a queue, whose jobs have no order", fix=fix, item=name)
     if kind == "queue" and query.action in ("seek_backward", "reset"):
         raise WiringError(
-            f"{name} is a queue, so it cannot {query.action.replace('_', ' ')}:"
-            " its workers may hold jobs that it would"
-            " deliver again",
+            f"{name} is a queue, so it cannot rewind: its workers may hold jobs that it would deliver again",
             fix="empty it with `meshfold queue purge`, or declare it under a new name with since=",
             item=name,
         )

@@ -1,0 +1,98 @@
+"""`ClosedWindows`: omits the results of windows that the version before a rebuild had already published.
+
+A rebuilt stage has such windows open again if it waits longer, for example for a new input.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Mapping, Sequence
+from operator import itemgetter
+from typing import Any, Final
+
+from meshfold_core.model.route import Route
+from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.delivery.intake import Intake
+from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.history.scanner import Scanner
+from meshfold_mesh.log.history.stored_events import digest_of
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
+from meshfold_native import batch_events, runs_since
+
+__all__ = ("ClosedWindows",)
+
+#: The keys of one output that are remembered: those with the newest results.
+KEYS_MAX: Final = 8192
+_PART: Final = "closed windows"
+_RECORD: Final = VersionedCodec("pipeline.closed_windows", dict[str, dict[bytes, int]], since=4)
+
+
+def _newest(times_ns: dict[bytes, int]) -> dict[bytes, int]:
+    return dict(heapq.nlargest(KEYS_MAX, times_ns.items(), key=itemgetter(1)))
+
+
+class ClosedWindows:
+    """The time of the last final result before a rebuild, by output and digest of the key."""
+
+    def __init__(self, outputs: Sequence[Route[Any]], saved: Mapping[str, bytes]) -> None:
+        self._outputs = {route.address: route for route in outputs}
+        #: after `load`: the time of the last final result of each output that has later provisional ones
+        self.final_ns: dict[str, int] = {}
+        self._set(_RECORD.decode(saved[_PART]) if _PART in saved else {})
+
+    def _set(self, times_ns: dict[str, dict[bytes, int]]) -> None:
+        self._times_ns = times_ns
+        self._newest_ns = {address: max(own.values()) for address, own in times_ns.items() if own}
+        #: its contribution to a checkpoint
+        self.parts = {_PART: _RECORD.encode(times_ns, level=NEWEST_LEVEL)} if self._newest_ns else {}
+
+    def clear(self) -> None:
+        """Omit nothing, because a rewind replaces the results."""
+        self._set({})
+
+    async def load(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> None:
+        """Read what a producer has published on an output. It raises the errors of `Node.history`."""
+        route = scanner.route
+
+        async def scan() -> None:
+            if (index := await scanner.index()) is None:
+                return
+            await index.load(scanner.on_progress)
+            intake = Intake(scanner.route, scanner.refusals)
+            times_ns: dict[bytes, int] = {}
+            open_ns = ALL_TIMES
+            async with scanner.read(index, index.plan(index.blocks), ReaderOffset()) as batches:
+                async for batch in batches:
+                    until_ns = scanner.log.supersessions.superseded_ns(batch)
+                    with scanner.rejecting_malformed(batch):
+                        for event in intake.stored_events(batch) if batch.producer == producer else ():
+                            if event.provisional:
+                                open_ns = event.time
+                            elif event.time < until_ns:
+                                times_ns[digest_of(event.full_key)] = event.time
+                    if len(times_ns) > 2 * KEYS_MAX:
+                        times_ns = _newest(times_ns)
+            for output in (own for own in unsent if own.count and own.address == route.address):
+                events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
+                times_ns |= {digest_of(own.full_key): own.time for own in events if not own.provisional}
+            self._set(self._times_ns | {route.address: _newest(times_ns)})
+            if open_ns > self._newest_ns.get(route.address, open_ns):
+                self.final_ns[route.address] = self._newest_ns[route.address]
+
+        scanner.reads_payloads = False
+        await scanner.run(scan)
+
+    def repeats_in(self, output: OutputBatch) -> set[int]:
+        """Return the numbers of the results to omit."""
+        newest_ns = self._newest_ns.get(output.address)
+        if newest_ns is None or not runs_since(output.meta, ALL_TIMES, newest_ns + 1):
+            return set()
+        times_ns = self._times_ns[output.address]
+        events = batch_events(self._outputs[output.address], output.meta, None, bytes(8), bytes(8), ())
+        return {
+            event.seq
+            for event in events
+            if event.result_id is not None
+            and event.time <= times_ns.get(digest_of(event.full_key), ALL_TIMES)
+        }

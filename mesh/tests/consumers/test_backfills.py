@@ -1,0 +1,124 @@
+"""In a replay, nothing that is stored is late."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from meshfold.testing import SimulatedMesh
+
+pytestmark = pytest.mark.slow
+
+HOUR = 3600 * 10**9
+FARES = mf.route("depot/taxi/fares", int, retention="30d")
+HOURLY = mf.route("shared/taxi/hourly", int, retention="30d")
+LATE = mf.route("shared/taxi/late", int, retention="30d")
+
+
+def hours_ago(hours: int) -> int:
+    return (time.time_ns() // HOUR - hours) * HOUR
+
+
+async def final_values(node: mf.Node, route: mf.Route[int] = HOURLY) -> list[int]:
+    events = [event for event in await node.history(route) if not event.provisional]
+    assert not any("STATE_PARTIAL" in event.taints for event in events)
+    return [event.value for event in sorted(events, key=lambda event: event.time)]
+
+
+async def findings(mesh: SimulatedMesh) -> str:
+    status = await mesh.status()
+    return "\n".join([*status.problems, *status.warnings])
+
+
+async def follow_status(mesh: SimulatedMesh) -> None:
+    commands = re.findall(r"`meshfold (consumer (?:rewind|seek) [^`]*)`", await findings(mesh))
+    await mesh.command(f"{commands[0]} --yes")
+    await mesh.advance(20)
+
+
+@pytest.mark.parametrize("kind", ["own key", "shared key", "partitions", "own times"])
+async def test_the_rewind_that_status_names_and_a_new_pipeline_count_a_backfill(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    depot, centre = await mesh.start("depot", "centre")
+    start_ns = hours_ago(1000)
+
+    def declare(output: mf.Route[int]) -> None:
+        pipe = centre.pipe(FARES).key_by(lambda _: "city") if kind == "shared key" else centre.pipe(FARES)
+        times: dict[str, Any] = {"event_time": mf.value * HOUR + start_ns} if kind == "own times" else {}
+        sums = pipe.window(width="1h", aggregate=mf.sum_(), **times)
+        sums.into(output, partitions=2 if kind == "partitions" else None)
+
+    declare(HOURLY)
+    for hours in ((990, 991, 992), (2, 1, 990)):
+        for hour in hours:
+            time_ns = None if kind == "own times" else start_ns + hour * HOUR
+            await depot.publish(FARES, hour, key="cab", time=time_ns, until="broker")
+        await mesh.advance(10)
+    assert await final_values(centre) == [990, 991]
+    await follow_status(mesh)
+    assert await final_values(centre) == [1, 2, 1980, 991]
+    assert "gaps" not in await findings(mesh)
+    assert not (await centre.history(HOURLY)).gaps
+    declare(again := mf.route("shared/taxi/again", int, retention="30d"))
+    await mesh.advance(10)
+    assert await final_values(centre, again) == [1, 2, 1980, 991]
+
+
+async def test_a_key_waits_for_the_archive_on_another_input_of_a_union(simulated_mesh: SimulatedMesh) -> None:
+    depot, centre = await simulated_mesh.start("depot", "centre")
+    archive = mf.route("depot/taxi/archive", int, retention="30d")
+    for route, hour in ((FARES, 10), (FARES, 11), (archive, 1), (archive, 11)):
+        await depot.publish(route, hour, time=hours_ago(20 - hour), until="broker")
+    centre.pipe(FARES).union(archive).window(width="1h", aggregate=mf.sum_()).into(HOURLY)
+    await simulated_mesh.advance(10)
+    assert await final_values(centre) == [1, 10]
+
+
+async def test_a_pipeline_that_asks_for_late_events_gets_them_in_a_replay(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    depot, centre = await simulated_mesh.start("depot", "centre")
+    for hour in (10, 11, 1):
+        await depot.publish(FARES, hour, time=hours_ago(20 - hour), until="broker")
+    centre.pipe(FARES).window(width="1h", aggregate=mf.sum_(), late=LATE).into(HOURLY)
+    await simulated_mesh.advance(10)
+    assert await final_values(centre) == [10]
+    assert [event.value for event in await centre.history(LATE)] == [1]
+
+
+@pytest.mark.parametrize("remedy", ["state_bytes", "seek"])
+async def test_a_rewind_stops_instead_of_tainting_the_windows_that_wait_for_a_wrong_date(
+    simulated_mesh: SimulatedMesh, remedy: str
+) -> None:
+    mesh = simulated_mesh
+    state_bytes = 2**20
+    count = 10_000
+
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        sums = node.pipe(FARES).window(width="1h", aggregate=mf.sum_())
+        sums.into(HOURLY, name="hourly", failover=True, state_bytes=state_bytes)
+
+    depot, _ = await mesh.start("depot", ("centre", centre))
+    await depot.share(FARES).ready()
+    for first in range(count, 0, -500):
+        depot.graph.publish_many(FARES, [1] * 500, times=[hours_ago(first - n) for n in range(500)])
+        await mesh.advance(0.5)
+    depot.graph.publish_many(FARES, [7, 1], times=[hours_ago(10 * count), hours_ago(0)])
+    await mesh.advance(10)
+    await follow_status(mesh)
+    assert re.search(r"rewind has stopped .* that depot has published", await findings(mesh))
+    if remedy == "seek":
+        await follow_status(mesh)
+    else:
+        state_bytes *= 8
+        await mesh.restart("centre")
+        await mesh.advance(30)
+    assert await final_values(depot) == [7] * (remedy != "seek") + [1] * count
+    assert "rewind has stopped" not in await findings(mesh)
