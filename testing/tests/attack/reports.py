@@ -14,6 +14,7 @@ from meshfold_native import push_progress
 from testing.tests.attack.records import Records, drawn_time_ns
 
 _SOURCES: Final = Path(__file__).parents[3] / "core" / "src"
+_FILES: Final = ("progress.rs", "gap.rs", "outage.rs")
 _ALIASES: Final = {"FullKey": "Option<Arc<str>>"}
 _ANY: Final = mf.route("any/test/route", int)
 
@@ -21,7 +22,7 @@ _ANY: Final = mf.route("any/test/route", int)
 @cache
 def _declarations() -> dict[str, tuple[str, list[str]]]:
     """Return for each type whether it is a `struct` or an `enum`, and its fields or variants."""
-    text = re.sub("//.*", "", "".join((_SOURCES / name).read_text() for name in ("progress.rs", "gap.rs")))
+    text = re.sub("//.*", "", "".join((_SOURCES / name).read_text() for name in _FILES))
     found = re.findall(r"^pub (struct|enum) (\w+) \{(.*?)^\}", text, re.DOTALL | re.MULTILINE)
     return {name: (kind, _split(body)) for kind, name, body in found}
 
@@ -99,5 +100,7 @@ class Reports:
                 return _varint(len(text)) + text
         if kind.startswith("Option<"):
             return b"\0" if dice.random() < 0.3 else b"\1" + self._value(kind[7:-1])
+        if kind.startswith("Box<"):
+            return self._value(kind[4:-1])
         form, parts = _declarations()[kind]
         return self._fields(parts) if form == "struct" else self._variant(kind, dice.randrange(len(parts)))
