@@ -57,7 +57,6 @@ nav:
       - guide/consuming.md
       - guide/pipelines.md
       - guide/windows.md
-      - guide/history.md
       - guide/alarms.md
       - guide/testing.md
       - guide/apps.md
@@ -67,6 +66,7 @@ nav:
       - Send and receive:
           - guide/fleets.md
           - guide/history.md
+          - guide/backfill.md
           - guide/calls.md
           - guide/control.md
           - guide/queues.md
