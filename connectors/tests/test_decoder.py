@@ -71,6 +71,12 @@ def test_values_are_converted_to_the_schema(schema: Any, value: Any, message: An
     assert (reading.reason, repr(reading.value)) == ("", repr(expected))
 
 
+@pytest.mark.parametrize(("at", "time_ns"), [("2024-01-01T09:00Z", ns("2024-01-01T09:00Z")), ("never", None)])
+def test_an_invalid_reading_keeps_its_time_if_it_has_one(at: str, time_ns: int | None) -> None:
+    (reading,) = Device(value="v", valid="ok", time="at").send({"ok": False, "at": at})
+    assert (reading.quality, reading.time) == ("bad", time_ns)
+
+
 @pytest.mark.parametrize(
     ("schema", "fields", "payload", "outcome"),
     [

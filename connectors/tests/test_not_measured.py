@@ -16,8 +16,9 @@ import pytest
 import meshfold as mf
 from meshfold.connectors import Reading
 from meshfold.core import time_weighted_mean
+from meshfold.core.sensors import ChangeFilter
 from meshfold.mesh import Node
-from meshfold.testing import SimulatedMesh
+from meshfold.testing import SimulatedMesh, simulate
 
 pytestmark = pytest.mark.slow
 
@@ -51,6 +52,7 @@ RAW, CHANGES, SAMPLES, MEANS = (
 )
 ALARMS = mf.route("site/line/alarms", bool, retention="1d")
 LATER = mf.route("centre/line/means", float, retention="1d")
+FILTERED = mf.route("centre/line/changes", float, retention="1d")
 
 
 @dataclass
@@ -127,10 +129,11 @@ async def run_plant(mesh: SimulatedMesh, random: Random, start_s: int) -> dict[s
 
 @pytest.mark.seeds(range(2), new=16)
 async def test_no_stage_holds_a_value_that_was_not_measured(
-    mesh: SimulatedMesh, tmp_path: Path, seed: int
+    mesh: SimulatedMesh, tmp_path: Path, seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     centre = await start(mesh, tmp_path)
     means_of(centre.pipe(CHANGES).distinct()).into(LATER)
+    centre.pipe(RAW).filter(ChangeFilter(1)).into(FILTERED)
     await mesh.advance(WIDTH)
     start_s = round(time.time())
     tags = await run_plant(mesh, Random(seed), start_s)
@@ -140,7 +143,7 @@ async def test_no_stage_holds_a_value_that_was_not_measured(
         return (time_ns + S // 4) // S - start_s
 
     for name, tag in tags.items():
-        routes: list[mf.Route[Any]] = [RAW, MEANS, LATER, CHANGES, SAMPLES, ALARMS]
+        routes: list[mf.Route[Any]] = [RAW, MEANS, LATER, CHANGES, FILTERED, SAMPLES, ALARMS]
         past = {r: await centre.history(r, key=name, until=(start_s + SECONDS) * S) for r in routes}
         backtest = past[RAW].through(lambda graph: means_of(graph.pipe(RAW)).into(LATER))[LATER]
         for means in (past[MEANS], past[LATER], backtest):
@@ -151,6 +154,7 @@ async def test_no_stage_holds_a_value_that_was_not_measured(
                 assert event.value == pytest.approx(edge or mean, abs=0.5, nan_ok=True), (name, means, number)
         timed = {r: [(second_of(event.time), event.value) for event in past[r]] for r in routes}
         assert timed[CHANGES] == [(since, value) for since, _, value in tag.runs() if value], name
+        assert timed[FILTERED] == timed[CHANGES], name
         assert timed[ALARMS] == tag.alarms(), name
         assert all(tag.values[second] == value for second, value in timed[SAMPLES])
         for history in past.values():
@@ -158,6 +162,7 @@ async def test_no_stage_holds_a_value_that_was_not_measured(
             assert {gap.reason for gap in history.gaps} == {"not_measured"}
             shown = {at for gap in history.gaps for at in range(second_of(gap.since), second_of(gap.until))}
             assert shown == {at for at, value in enumerate(tag.values) if value is None}, (name, history)
+    assert "may be incomplete" not in caplog.text
     assert "gaps" not in (await mesh.command("status", check=False)).out
     result = (await centre.history(LATER, key="quiet"))[tags["quiet"].values.index(None) // WIDTH]
     assert "were not measured" in (await mesh.command(f"why {result.id}")).out
@@ -168,9 +173,43 @@ async def test_a_source_that_can_replay_records_no_downtime(mesh: SimulatedMesh,
     mesh.gateway("site").source("meter").send(95.0, key="quiet")
     await mesh.advance(5)
     await mesh.restart("site")
+    await mesh.advance(5)
+    # So does the `http` source with a cursor report that a poll has failed.
+    mesh.gateway("site").source("meter").send(Reading(quality="bad"))
     await mesh.advance(60)
     means = await centre.history(MEANS)
     assert ({event.value for event in means}, means.gaps) == ({95.0}, ())
+
+
+async def test_bad_readings_give_only_the_gaps_that_they_state(mesh: SimulatedMesh, tmp_path: Path) -> None:
+    centre = await start(mesh, tmp_path)
+    meter = mesh.gateway("site").source("meter")
+    meter.send(95.0, key="quiet")
+    meter.send(Reading(key="without a clock", time=1, quality="bad"))
+    meter.send(Reading(quality="bad", follows_loss=True))
+    await mesh.advance(2)
+    gaps = {(gap.reason, gap.key) for gap in (await centre.history(RAW)).gaps}
+    assert gaps == {("not_measured", "without a clock"), ("source", None)}
+
+
+def test_outages_are_recorded_only_once_all_nodes_can_read_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(mesh: SimulatedMesh) -> list[bool]:
+        centre = await start(mesh, tmp_path)
+        has_gaps: list[bool] = []
+        for command in ("upgrade status", "upgrade finish --force"):
+            await mesh.command(command, check=False)
+            await mesh.advance(3)
+            mesh.gateway("site").source("meter").send(95.0, key="quiet")
+            await mesh.advance(1)
+            await mesh.restart("site")
+            await mesh.advance(3)
+            has_gaps.append(bool((await centre.history(RAW)).gaps))
+        return has_gaps
+
+    monkeypatch.setattr("meshfold_mesh.voter.policy.policy_store.NEWEST_LEVEL", 3)
+    assert simulate(scenario) == [False, True]
 
 
 async def test_a_source_that_never_returns_after_a_crash_is_not_held(

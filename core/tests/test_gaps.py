@@ -10,6 +10,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.core import KeyState, increase, time_weighted_mean
+from meshfold.core.sensors import ChangeFilter, ThresholdFilter
 from meshfold_native import (
     STORE_PRODUCER,
     Gap,
@@ -563,6 +564,18 @@ def test_the_outages_of_one_device_do_not_delay_the_alarm_of_a_total() -> None:
             consumer.publish(writer, at, 5)
         consumer.report("b", at + 1, outage(at + 1, at + 10))
     assert consumer.results == [("all", 0), ("all", 1)]
+
+
+def test_a_state_from_before_a_filter_knew_outages_is_restored() -> None:
+    def totals_behind(passes: Any) -> Consumer:
+        return Consumer(lambda values: values.filter(passes).scan(lambda total, value: total + value, 0))
+
+    before = totals_behind(ThresholdFilter(5))
+    before.publish("a", 0, 10)
+    after = totals_behind(ChangeFilter(5))
+    after.operator.restore(before.operator.checkpoint())
+    after.publish("a", 1, 10)
+    assert after.results == [("a", 20)]
 
 
 def test_an_outage_loses_no_consumption() -> None:

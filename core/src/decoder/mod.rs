@@ -335,7 +335,6 @@ impl Run<'_> {
     ) -> Result<Value, Failure> {
         let Decoder {
             key,
-            time,
             id,
             valid,
             shape,
@@ -356,6 +355,8 @@ impl Run<'_> {
         let is_valid = evaluate(valid.as_ref(), scope, self.budget, truth);
         if let (Ok(Some(false)), Some(valid)) = (&is_valid, valid) {
             reading.key = key?.or(reading.key.take());
+            // The period that was not measured begins at this time. An invalid reading need not have one.
+            drop(self.read_time(scope, reading));
             return Err(Failure::Bad(valid.explain("it is false")));
         }
         let value = self.select(scope, item, payload)?;
@@ -370,12 +371,7 @@ impl Run<'_> {
         reading.key = key?.or(reading.key.take());
         is_valid?;
         reading.id = evaluate(id.as_ref(), scope, self.budget, as_name)?;
-        self.budget.clock_change.set(None);
-        reading.time = evaluate(time.as_ref(), scope, self.budget, |time| match time {
-            Value::Int(ns) => Ok(*ns),
-            _ => Err("the time is null"),
-        })?;
-        reading.clock_change = self.budget.clock_change.get();
+        self.read_time(scope, reading)?;
         if matches!(value, Value::None) && !shape.is_nullable() {
             return Err(Failure::Bad("its value is null".into()));
         }
@@ -388,6 +384,17 @@ impl Run<'_> {
             }
             value => Ok(value),
         }
+    }
+
+    fn read_time(&self, scope: &Item, reading: &mut Reading) -> Result<(), Failure> {
+        let time = self.decoder.time.as_ref();
+        self.budget.clock_change.set(None);
+        reading.time = evaluate(time, scope, self.budget, |time| match time {
+            Value::Int(ns) => Ok(*ns),
+            _ => Err("the time is null"),
+        })?;
+        reading.clock_change = self.budget.clock_change.get();
+        Ok(())
     }
 
     /// Return the value before its conversion.

@@ -47,8 +47,13 @@ impl Behavior for Decode {
         };
         let decoded = self.decoder.decode(&message, &Budget::default());
         for reading in decoded.readings {
-            let origin = tick.origin_at(reading.key, reading.time.unwrap_or(time))?;
-            if !(-self.behind_max..=self.ahead_max).contains(&origin.time.saturating_sub(time)) {
+            let is_plausible =
+                |own: &i64| (-self.behind_max..=self.ahead_max).contains(&own.saturating_sub(time));
+            // A device without a valid value may have no valid time either.
+            let is_bad = matches!(reading.value, Err(Failure::Bad(_)));
+            let own = reading.time.filter(|own| !is_bad || is_plausible(own));
+            let origin = tick.origin_at(reading.key, own.unwrap_or(time))?;
+            if !is_plausible(&origin.time) {
                 return Err("the time of a reading exceeds ahead_max or behind_max".into());
             }
             let is_ambiguous = reading.clock_change.is_some_and(|distance| {

@@ -221,7 +221,8 @@ class Pipeline(Generic[T, End]):
             return self.process(filter_as_process(f), vars(f.fresh()), expire=expire, keys_max=keys_max)
         if isinstance(f, Stateful):
             passed = computed("filter", EachKey(f), "filter")
-            return self.stage(Stage("with_key"), passed, computed("map", field(1), "map"))
+            with_key = Stage("with_key", {"filters": True} if f.restarts_after_outage else {})
+            return self.stage(with_key, passed, computed("map", field(1), "map"))
         return self.stage(computed("filter", f, "filter"))
 
     def flat_map(self, f: Callable[[T], Iterable[U]]) -> Pipeline[U, End]:

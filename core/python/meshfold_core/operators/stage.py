@@ -6,7 +6,7 @@ import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 import typing_extensions
 
@@ -119,6 +119,9 @@ def _copied(data: Any) -> Any:
 class Stateful(ABC):
     """A filter with state. A pipeline uses a copy of it for each operator and each key."""
 
+    #: whether a key gets a new copy after a period that was not measured
+    restarts_after_outage: ClassVar[bool] = False
+
     @abstractmethod
     def fresh(self) -> Self:
         """Return a copy with the same settings and no state."""
@@ -129,7 +132,10 @@ class Stateful(ABC):
 
 
 class EachKey(Stateful):
-    """Takes a key and a value, and calls the copy of a function that belongs to the key."""
+    """Takes a key and a value, and calls the copy of a function that belongs to the key.
+
+    For a function that restarts after an outage, a third item says whether the value follows one.
+    """
 
     def __init__(self, function: Stateful) -> None:
         self._function = function
@@ -140,9 +146,9 @@ class EachKey(Stateful):
         """Return the same function without copies."""
         return type(self)(self._function)
 
-    def __call__(self, value: tuple[str | None, Any]) -> Any:
+    def __call__(self, value: tuple[Any, ...]) -> Any:
         key = value[0]
-        if key not in self._copies:
+        if key not in self._copies or (self._function.restarts_after_outage and value[2]):
             self._copies[key] = self._function.fresh()
         return self._copies[key](value[1])
 

@@ -50,8 +50,8 @@ def _shape(kind: str, settings: dict[str, Any]) -> str:
 
 
 def _matters(setting: str) -> bool:
-    """`since` is the time at which a watchdog was installed."""
-    return setting != "since" and not setting.endswith("_max")
+    """`since` is the time at which a watchdog was installed. `filters` adds a state that may be absent."""
+    return setting not in ("since", "filters") and not setting.endswith("_max")
 
 
 def realigned(name: str, parts: Sequence[bytes], saved: Sequence[str], present: Sequence[str]) -> list[bytes]:

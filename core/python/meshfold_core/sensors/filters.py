@@ -17,8 +17,13 @@ __all__ = ("ChangeFilter", "ThresholdFilter")
 class ChangeFilter(Stateful):
     """Passes the first value, and each value that differs from the last passed one by at least `by`.
 
+    In a pipeline, it also passes the first value after a period that was not measured. With `keys_max` or
+    `expire`, the filter runs as a `process`, which keeps its state across such a period.
+
     :raises WiringError: if `by` is negative
     """
+
+    restarts_after_outage = True
 
     def __init__(self, by: float = 0.0) -> None:
         if not by >= 0:

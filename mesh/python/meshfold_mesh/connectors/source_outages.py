@@ -34,7 +34,7 @@ class SourceOutages:
         self._reporter = reporter
         self._downtimes = reporter.downtimes
         self._source = source
-        self._replays = replays
+        self.replays = replays
         #: the tags that are not measured, with their own outage unless they share that of the source
         self._tags = dict(_TAGS.decode(saved) if saved else ())
         #: until the first read with a value has ended: the time of the first value of each tag
@@ -83,7 +83,7 @@ class SourceOutages:
 
     def _measured_at(self, time_ns: int, outage: Outage | None) -> int:
         """A value that has not changed during an outage has an old time, which must not shorten it."""
-        is_old = outage is not None and time_ns < outage.since_ns and not self._replays
+        is_old = outage is not None and time_ns < outage.since_ns and not self.replays
         return SystemClock.wall_ns() if is_old else time_ns
 
     def _end_downtime(self) -> None:
@@ -92,7 +92,7 @@ class SourceOutages:
         first_ns = min(self._returned.values())
         last_ns = max(self._returned.values())
         self._returned = None
-        self._downtimes.end(self._source, first_ns, last_ns, replays=self._replays)
+        self._downtimes.end(self._source, first_ns, last_ns, replays=self.replays)
         for key in [key for key, outage in self._tags.items() if outage is None]:
             self._add(Outage(self._source, "key", key, last_ns, last_ns))
 

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from typing import Any, Final, Unpack
+from typing import Any, Final, Literal, Unpack
 
 import msgspec
 
@@ -36,6 +36,7 @@ from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.earlier_runs import EarlierRuns
 from meshfold_mesh.log.writing.outage import outage_reports
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
+from meshfold_native import format_level_of
 
 __all__ = ("SourceStore",)
 
@@ -229,7 +230,7 @@ class SourceStore:
 
     async def _seal(self) -> None:
         self._origins.report_before()
-        for content in outage_reports(self._outages.take()):
+        for content in outage_reports(self._outages.take(), format_level_of(self._graph)):
             self.share.add_held_report(self._origins.writer, content)
         await poll_until(
             lambda: all(
@@ -304,11 +305,14 @@ class SourceStore:
                     return reading, reading.reason
                 try:
                     _check_key(key)
-                    if reading.time is not time:
-                        time = reading.time
-                        time_ns = self._options.checked_time(time, now_ns)
-                        good_ns = self._good_since(time_ns, now_ns)
-                    if reading.quality == "good":
+                    if reading.quality != "good":
+                        change = self._record_not_good(reading, reading.quality, now_ns)
+                        has_outages = True
+                    else:
+                        if reading.time is not time:
+                            time_ns = self._options.checked_time(reading.time, now_ns)
+                            time = reading.time
+                            good_ns = self._good_since(time_ns, now_ns)
                         if repeats is not None and repeats.is_repeat(reading, time_ns, now_ns):
                             self._tally["repeated"] += 1
                             continue
@@ -326,12 +330,6 @@ class SourceStore:
                         if has_outages:
                             self._outages.record_value(key, event.time)
                         change = self.qualities.heard(key, now_s, good_ns)
-                    else:
-                        self._record_not_good(reading, time_ns)
-                        has_outages = True
-                        change = self.qualities.failed(
-                            QualityChange(key, reading.quality, reading.reason, time_ns)
-                        )
                 except _INVALID as error:
                     return reading, None if isinstance(error, WouldBlock | QueueFull) else str(error)
                 if change:
@@ -341,13 +339,22 @@ class SourceStore:
             self._tally.update(+Counter(published=published))
             self._attributions[route.address].count(published)
 
-    def _record_not_good(self, reading: Reading, time_ns: int | None) -> None:
+    def _record_not_good(
+        self, reading: Reading, quality: Literal["uncertain", "bad"], now_ns: int
+    ) -> QualityChange | None:
+        time_ns = None
+        # A device without a valid value may have no valid time either.
+        with contextlib.suppress(*_INVALID):
+            time_ns = self._options.checked_time(reading.time, now_ns)
         self._tally["not_good"] += 1
         self._origins.record_not_good(reading)
-        if reading.key is None:
-            self._outages.begin_all(self.qualities.tags, time_ns)
-        else:
+        # Without a message or a time, it is about the connection, and the source will read what it misses.
+        is_replayed = self._outages.replays and reading.raw is None and reading.time is None
+        if reading.key is not None:
             self._outages.begin(reading.key, time_ns, self._origins.latest_ns)
+        elif not (is_replayed or reading.follows_loss):
+            self._outages.begin_all(self.qualities.tags, time_ns)
+        return self.qualities.failed(QualityChange(reading.key, quality, reading.reason, time_ns))
 
     async def _resolve(
         self, reading: Reading, reason: str | None, now_ns: int, now_s: float

@@ -95,10 +95,11 @@ async def read_history(
         return History(
             route, events, cursor=progress.encode(route, selection), payloads=lifecycle.graph.payloads
         )
+    losses = [gap for gap in gaps if gap.reason != "not_measured"]
     # The HTTP API reads pages, and its clients must not fill the log.
-    if gaps and limit is None:
-        more = f", and there are {len(gaps) - 1} more gaps" if len(gaps) > 1 else ""
-        _log.warning("the history of %s may be incomplete: %s%s", route.text, gaps[0], more)
+    if losses and limit is None:
+        more = f", and there are {len(losses) - 1} more gaps" if len(losses) > 1 else ""
+        _log.warning("the history of %s may be incomplete: %s%s", route.text, losses[0], more)
     return History(route, events, gaps, payloads=lifecycle.graph.payloads)
 
 

@@ -302,7 +302,7 @@ class ProgressReporter:
 
     def _report(self, lags: dict[int, float]) -> Report:
         self._check_clock(self._writer.staged)
-        for content in outage_reports(self.downtimes.take()):
+        for content in outage_reports(self.downtimes.take(), self._me.format_level):
             self._writer.add_report(content)
         report = Report()
         if offline_max_ms := self._me.reporting.offline_max_ms:
