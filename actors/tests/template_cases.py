@@ -304,6 +304,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("empty", {}, "in < ''; skipped > 'it is empty'"),
         ("wrong", {"types": {"out": float}}, "in < 'a'; ! not a number"),
         ("extreme", {"fields": {"time": "9 * 10 ** 9", "time_unit": "s"}}, "in < 1; ! ahead_max"),
+        ("extreme", {"fields": {"time": "9 * 10 ** 9", "time_unit": "s", "valid": "False"}}, "in < 1; skipped > 'valid = \"False\": it is false'"),
         ("extreme", {"fields": {"each": "message", "value": "'x' * item"}}, f"in < {[10**6] * 9}; ! over 8 MiB"),
     ],
     "each": [
