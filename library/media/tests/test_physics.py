@@ -73,7 +73,7 @@ def test_a_driven_body_stops_at_a_wall_turns_and_drives_on() -> None:
                 pose = bench.result(SceneState())
             assert pose.positions["it"] == pytest.approx(position, abs=0.02)
         assert pose.rotations["it"] == pytest.approx((0, 0.5**0.5, 0, 0.5**0.5), abs=0.01)
-        assert "not a body with" in bench.failure({"wall": (1, 0, 0)}, "drive")
+        assert "is not a driven or kinematic body" in bench.failure({"door": (1, 0, 0)}, "drive")
 
 
 def test_an_unstable_step_fails_and_leaves_no_trace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,3 +124,31 @@ def test_a_body_keeps_falling_after_a_restart(tmp_path: Path) -> None:
             Workbench("scene.physics", network={"store": store}, **scene) as bench,
         ):
             assert bench.result(SceneState()).positions["it"] == pytest.approx((0, -G * t**2 / 2, 0))
+
+
+@pytest.mark.parametrize("shape", ["box", "cylinder"])
+def test_a_belt_accelerates_a_crate_to_its_speed(shape: str) -> None:
+    belt = FLOOR | {"shape": shape, "rotation": [0, math.pi / 2, 0]}
+    with world(CRATE, {}, belt=belt) as bench:
+        bench.send({"belt": (1, 0.5, 0)}, "drive")
+        poses = bench.results([SceneState()] * 2)
+    slip_seconds = math.hypot(1, 0.5) / (0.5 * G)
+    for t, pose in enumerate(poses, 1):
+        travel = t - slip_seconds / 2
+        assert pose.positions["it"] == pytest.approx((0.5 * travel, 0.1, -travel), abs=0.02)
+
+
+def test_a_moving_tray_carries_a_crate() -> None:
+    with world(CRATE, {}, tray=FLOOR | {"rotation": [0, 1, 0]}) as bench:
+        poses = bench.results(SceneState(positions={"tray": (x, 0, 0)}) for x in (0, 1, 2))
+    assert poses[-1].positions["it"] == pytest.approx((2 - 1 / (2 * 0.5 * G), 0.1, 0), abs=0.02)
+
+
+@pytest.mark.parametrize("by", ["drive", "pose"])
+def test_a_turntable_carries_a_crate_around_its_axis(by: str) -> None:
+    table = FLOOR | {"shape": "cylinder", "offset": [3, -0.5, 0], "axis": [0, 1, 0]}
+    with world(CRATE | {"position": [1, 0.1, 0]}, {}, table=table) as bench:
+        bench.result(SceneState())
+        bench.send({"table": (0, 0, 0.3 if by == "drive" else 0)}, "drive")
+        poses = bench.results(SceneState({"table": 0.3 * t} if by == "pose" else {}) for t in (1, 2, 3))
+    assert poses[-1].positions["it"] == pytest.approx((math.cos(0.9), 0.1, -math.sin(0.9)), abs=0.03)

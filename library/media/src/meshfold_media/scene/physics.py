@@ -5,11 +5,13 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 import msgspec
 import mujoco
 import numpy
+from scipy.spatial.transform import Rotation
 
 from meshfold.actors import In, Out, Tick
 from meshfold.core.errors import WiringError
@@ -48,7 +50,8 @@ class Physics(SceneActor):
       `drive` maps its name to its speeds along its own x and z in m/s, and around y in rad/s. They hold until
       they are replaced, and it approaches them with a time constant of 50 ms.
     - `kinematic`: it is where the input puts it, like a floor or a robot arm. It pushes the other kinds of
-      bodies, but does not carry them along by friction.
+      bodies, and carries free ones by friction. Its speeds in `drive` move only its surface, like that of a
+      conveyor belt or a turntable.
 
     `contacts` has the sorted pairs of bodies that touched during the step, unless both are kinematic.
     Contacts are slightly soft, and hardly bounce. A step that becomes unstable is a failure, and changes
@@ -95,7 +98,7 @@ class Physics(SceneActor):
         #: the names and motions of the bodies that `simulation` belongs to
         layout: str = ""
         simulation: bytes = b""
-        speeds: dict[str, Vector] = dataclasses.field(default_factory=dict)
+        speeds: tuple[tuple[str, Vector], ...] = ()
 
     def start(self, tick: Tick[Any]) -> None:
         super().start(tick)
@@ -115,14 +118,15 @@ class Physics(SceneActor):
             self._model = spec.compile()
         except ValueError as error:
             raise WiringError(f"cannot simulate the bodies: {error}", item="bodies") from None
+        self._model.flg_surfacevel = True
         self._data = mujoco.MjData(self._model)
 
     def run(self, tick: Tick[Any]) -> None:
         if tick.port == "drive":
             for name in tick[self.drive]:
-                if self._motions.get(name) != "driven":
-                    raise ValueError(f"{name[:100]!r} is not a body with the motion `driven`")
-            tick.state.speeds = tick.state.speeds | tick[self.drive]
+                if self._motions.get(name) not in ("driven", "kinematic"):
+                    raise ValueError(f"{name[:100]!r} is not a driven or kinematic body")
+            tick.state.speeds = tuple((dict(tick.state.speeds) | tick[self.drive]).items())
         else:
             pose = tick[self.in_]
             moving = self._names("free", "driven")
@@ -155,7 +159,6 @@ class Physics(SceneActor):
         if state.layout == str(self._motions):
             mujoco.mj_setState(model, data, numpy.frombuffer(state.simulation).copy(), _STATE)
             begin = numpy.hstack((data.mocap_pos, data.mocap_quat))
-            end[(begin[:, 3:] * end[:, 3:]).sum(axis=1) < 0, 3:] *= -1  # turn the short way
         else:
             begin = end
             for name in self._names("free"):
@@ -163,12 +166,10 @@ class Physics(SceneActor):
         names = list(self._motions)
         driven = self._names("driven")
         contacts = set[tuple[str, str]]()
-        for substep in range(1, self._substeps + 1):
-            poses = begin + (end - begin) * substep / self._substeps
-            data.mocap_pos = poses[:, :3]
-            data.mocap_quat = poses[:, 3:]
+        speeds = dict(state.speeds)
+        for _ in self._move_kinematic(begin, end, speeds):
             for name in driven:
-                self._accelerate(name, state.speeds.get(name, (0, 0, 0)))
+                self._accelerate(name, speeds.get(name, (0, 0, 0)))
             mujoco.mj_step(model, data)
             if any(warning.number for warning in data.warning):
                 raise ValueError("the simulation is unstable; reduce the speeds or the overlap of the bodies")
@@ -179,6 +180,33 @@ class Physics(SceneActor):
         state.layout = str(self._motions)
         state.simulation = saved.tobytes()
         return sorted(contacts)
+
+    def _move_kinematic(self, begin: Array, end: Array, speeds: Mapping[str, Vector]) -> Iterator[None]:
+        """Place the kinematic bodies for each substep.
+
+        MuJoCo treats them as being at rest, so their movement is added to the velocity of their surfaces.
+        """
+        model = self._model
+        names = self._names("kinematic")
+        geoms = [index for index, name in enumerate(self._motions) if name in names]
+        first = Rotation.from_quat(begin[:, 3:], scalar_first=True)
+        turn = (first.inv() * Rotation.from_quat(end[:, 3:], scalar_first=True)).as_rotvec()
+        shift = end[:, :3] - begin[:, :3]
+        drive = numpy.reshape([speeds.get(name, (0, 0, 0)) for name in names], (-1, 3))
+        # Both are in the frame of the body, and the linear velocity is that at the centre of its shape.
+        angular = turn / self.config.step + drive[:, 2:] * (0, 1, 0)
+        linear = drive[:, [0, 2, 1]] * (1, 0, 1) + numpy.cross(angular, model.geom_pos[geoms])
+        to_geom = Rotation.from_quat(model.geom_quat[geoms], scalar_first=True).inv()
+        model.geom_surfacevel[geoms, 3:] = to_geom.apply(angular)
+        for substep in range(1, self._substeps + 1):
+            share = substep / self._substeps
+            self._data.mocap_pos = begin[:, :3] + shift * share
+            if substep == 1 or turn.any():
+                rotation = first * Rotation.from_rotvec(turn * share)
+                self._data.mocap_quat = rotation.as_quat(scalar_first=True)
+                travel = rotation.apply(shift / self.config.step, inverse=True)
+                model.geom_surfacevel[geoms, :3] = to_geom.apply(linear + travel)
+            yield
 
     def _accelerate(self, name: str, speeds: Vector) -> None:
         heading = self._data.joint(f"{name}/turn").qpos[0]
