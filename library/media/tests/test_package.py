@@ -54,6 +54,7 @@ def test_the_example_of_each_template_starts_from_a_file(family: str, tmp_path: 
         with Workbench(info.name, **info.example) as bench:
             bench.net.save(tmp_path / "network.toml")
         with Network.load(tmp_path / "network.toml") as loaded:
+            assert [warning for warning in loaded.check() if "without a bound" in warning] == []
             loaded.start()
 
 

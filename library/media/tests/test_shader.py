@@ -17,6 +17,7 @@ from library.media.tests.helpers import assert_shows, run
 from library.media.tests.test_scene import FRONT, centre_of, skinned_gltf
 from library.tests.support.workbench import Workbench
 from meshfold.actors import Effects, Network, template
+from meshfold.core import Graph
 from meshfold.core.errors import WiringError
 from meshfold.core.stores import Keyspace
 from meshfold.library import Image
@@ -251,6 +252,35 @@ def test_a_measurement_changes_the_colour(wall: Workbench) -> None:
     with Workbench("shader.ramp", exposed=["in"], stops=stops) as ramp:
         for celsius, color in ((5, [0, 0, 1]), (35, [0, 0.25, 0.75]), (80, [1, 0, 0])):
             assert_shows(wall.result(ramp.result(Shader.of(celsius)), "paint"), color)
+
+
+def test_a_file_shows_plain_readings(tmp_path: Path) -> None:
+    with Network(Graph(), "oven") as net:
+        net.add("celsius", template("shader.constant"), types={"in": float})
+        net.add("ramp", template("shader.ramp", stops=[[20, "#0000ff"], [80, "#00ff00"]]))
+        net.add("pose", template("compute", expression="{'joints': {'wall': value}}"))
+        net.add("render", template("scene.render", **WALL))
+        net.connect("celsius.out", "ramp.in")
+        net.connect("ramp.out", "render.paint")
+        net.connect("pose.out", "render.in")
+        net.save(tmp_path / "oven.toml")
+    with Network.load(tmp_path / "oven.toml") as net:
+        frames = net.graph.stream(net.route("render.out"))
+        net.start()
+        net.publish("pose.in", 0.0)
+        for celsius in (35.0, math.nan):
+            net.publish("celsius.in", celsius)
+        assert net.drain(60)
+        (frame,) = frames.blocking(timeout=0)
+        assert [event.actor for event in net.events(0) if event.kind == "failed"] == ["celsius"]
+    assert_shows(frame.value, [0, 0.25, 0.75])
+
+
+def test_a_constant_is_a_number_a_vector_or_a_colour() -> None:
+    with Workbench("shader.constant") as bench:
+        shaders = bench.results([2, [1, 2, 3], "#ff0000"])
+        assert [shader.nodes[0].value for shader in shaders] == [(2, 2, 2), (1, 2, 3), (1, 0, 0)]
+        assert "null" in bench.failure(None)
 
 
 def test_a_pattern_moves_with_its_object() -> None:

@@ -112,8 +112,9 @@ def test_specifiers_mean_the_same_as_for_pip() -> None:
         assert satisfies(release, clause) == (release in SpecifierSet(clause)), (release, clause)
 
 
-def test_the_example_in_rust_supports_this_version() -> None:
-    file = Path(__file__).parents[3] / "examples/actors/rust_actor/package/pyproject.toml"
+@pytest.mark.parametrize("package", ["examples/actors/rust_actor/package", "library/media"])
+def test_our_own_packages_support_this_version(package: str) -> None:
+    file = Path(__file__).parents[3] / package / "pyproject.toml"
     (requirement,) = tomllib.loads(file.read_text())["project"]["optional-dependencies"]["meshfold"]
     assert satisfies(meshfold.__version__, requirement.removeprefix("meshfold"))
 

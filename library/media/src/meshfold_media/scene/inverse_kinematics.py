@@ -61,7 +61,7 @@ class InverseKinematics(SceneActor):
 
     @dataclasses.dataclass
     class State:
-        angles: dict[str, float] = dataclasses.field(default_factory=dict)
+        angles: tuple[tuple[str, float], ...] = ()
         pose: SceneState = dataclasses.field(default_factory=SceneState)
 
     def start(self, tick: Tick[Any]) -> None:
@@ -81,8 +81,9 @@ class InverseKinematics(SceneActor):
             state.pose = tick[self.pose]
         else:
             self._graph.pose(_with_angles(state.pose, dict.fromkeys(self._joints, 0.0)))
-            state.angles = self._solve(self._residual(numpy.array(tick[self.target])), state.angles)
-            tick.emit(self.out, _with_angles(state.pose, state.angles))
+            angles = self._solve(self._residual(numpy.array(tick[self.target])), dict(state.angles))
+            state.angles = tuple(angles.items())
+            tick.emit(self.out, _with_angles(state.pose, angles))
         tick.done()
 
     def _residual(self, target: Array) -> Callable[[Array], Array]:

@@ -117,7 +117,7 @@ class RootMotion(SceneActor):
 
     @dataclasses.dataclass
     class State:
-        times: dict[str, float] = dataclasses.field(default_factory=dict)
+        times: tuple[tuple[str, float], ...] = ()
 
     def start(self, tick: Tick[Any]) -> None:
         super().start(tick)
@@ -129,16 +129,17 @@ class RootMotion(SceneActor):
         self._graph.pose(pose)
         moved = numpy.zeros(3)
         total = 0.0
+        times = dict(tick.state.times)
         for name, clip in pose.clips.items():
             animation = self._graph.clips[name]
             if clip.layer or clip.mask or clip.mode != "blend" or not animation.duration:
                 continue
             for track in animation.tracks:
                 if track.target is self._bone and track.path == "translation":
-                    before = _unrolled(track, animation.duration, tick.state.times.get(name, clip.time))
+                    before = _unrolled(track, animation.duration, times.get(name, clip.time))
                     moved += clip.weight * (_unrolled(track, animation.duration, clip.time) - before)
                     total += clip.weight
-        tick.state.times = {name: clip.time for name, clip in pose.clips.items()}
+        tick.state.times = tuple((name, clip.time) for name, clip in pose.clips.items())
         to_scene = self._bone.parent.world.matrix[:3, :3]
         lift = to_scene @ (self._bone.local.position - self._rest) * (0, 1, 0)
         held = {self.config.bone: tuple((self._rest + numpy.linalg.solve(to_scene, lift)).tolist())}

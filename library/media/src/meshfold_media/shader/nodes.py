@@ -28,7 +28,7 @@ class NodeActor(Actor, ABC):
 
     @dataclasses.dataclass
     class State:
-        inputs: dict[str, Shader] = dataclasses.field(default_factory=dict)
+        inputs: tuple[tuple[str, Shader], ...] = ()
         connected: tuple[str, ...] = ()
 
     @abstractmethod
@@ -56,13 +56,14 @@ class NodeActor(Actor, ABC):
     def run(self, tick: Tick[Any]) -> None:
         self._forget_disconnected(tick.state)
         if tick.port != "trigger":
-            tick.state.inputs[tick.port] = self.received(tick[str(tick.port)])
+            received = {tick.port: self.received(tick[str(tick.port)])}
+            tick.state.inputs = tuple((dict(tick.state.inputs) | received).items())
         self._emit(tick)
         tick.done()
 
     def _forget_disconnected(self, state: State) -> None:
-        for name in set(state.connected) - self.wiring.connected:
-            state.inputs.pop(name, None)
+        if removed := set(state.connected) - self.wiring.connected:
+            state.inputs = tuple((name, shader) for name, shader in state.inputs if name not in removed)
         state.connected = tuple(sorted(self.wiring.connected))
 
     def _emit(self, tick: Tick[Any]) -> None:
@@ -70,7 +71,7 @@ class NodeActor(Actor, ABC):
             name: Shader.of(value)
             for name, value in self.values().items()
             if name not in self.wiring.connected
-        } | tick.state.inputs
+        } | dict(tick.state.inputs)
         needed = {name for name, port in self.ports().items() if isinstance(port, In)} - {"trigger"}
         if needed <= inputs.keys():
             for port, shader in self.build(inputs).items():
@@ -145,6 +146,23 @@ class Apply(NodeActor):
     def build(self, inputs: dict[str, Shader]) -> dict[str, Shader]:
         operation = self.config.operation
         return {"out": inputs["a"] if operation == "value" else apply(operation, inputs)}
+
+
+class Constant(Actor):
+    """Turns each measurement into a `Shader`, for the input of another node or of `scene.render`.
+
+    It takes a value as in `shader.node`, such as a number, three numbers or a colour `#rrggbb`. Anything
+    else is a failure, and so is a number that is not between -1e9 and 1e9. The material then stays as it is.
+    """
+
+    in_ = In[Any](Var("value"))
+    out = Out(Shader)
+
+    class Config(Settings, frozen=True):
+        pass
+
+    def run(self, tick: Tick[Any]) -> None:
+        tick.done(out=Shader.of(msgspec.convert(tick[self.in_], Value)))
 
 
 class Separate(NodeActor):

@@ -1,6 +1,6 @@
 """The ports, the parameters and the state of the actor. Its algorithm is in `src/lib.rs`."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import msgspec
 
@@ -30,10 +30,11 @@ class Rainflow(Actor):
 
     @dataclass
     class State:
-        reversals: list[float] = field(default_factory=list)
+        reversals: tuple[float, ...] = ()
 
     def run(self, tick: Tick) -> None:
-        tick.state.reversals, cycles = count(tick.state.reversals, tick[self.load])
+        reversals, cycles = count(tick.state.reversals, tick[self.load])
+        tick.state.reversals = tuple(reversals)
         for size, weight in cycles:
             if size >= self.config.range_min:
                 tick.emit(self.cycles, Cycle(size, weight))
