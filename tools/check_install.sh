@@ -20,12 +20,13 @@ cat >typed.py <<'PY'
 from typing import assert_type
 
 import meshfold as mf
+from meshfold.actors import Network
 
 celsius = mf.route("kiln", "thermal", "celsius", schema=mf.Schema.float())
 assert_type(celsius, mf.Route[float])
 assert_type(mf.Schema.of(list[int]), mf.Schema[list[int]])
 assert_type(mf.__version__, str)
-assert_type(mf.Network(mf.Graph(), "kiln"), mf.Network)
+assert_type(Network(mf.Graph(), "kiln"), Network)
 
 
 def graph_of(node: mf.Node) -> None:

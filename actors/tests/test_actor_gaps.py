@@ -11,16 +11,17 @@ import pytest
 import meshfold as mf
 from core.tests.test_gaps import IN, OUT, START, TABLE, Consumer, S, lost, sums
 from core.tests.waiting import until
+from meshfold.actors import Actor, In, Network, Out, Tick, template
 from meshfold.core import FlowPolicy
 from meshfold_actors.runtime.saved_connection import saved_connection
 from meshfold_native import accept_gaps
 
 
-class Echo(mf.Actor):
-    value = mf.In(int)
-    out = mf.Out(int)
+class Echo(Actor):
+    value = In(int)
+    out = Out(int)
 
-    def run(self, tick: mf.Tick[Any]) -> None:
+    def run(self, tick: Tick[Any]) -> None:
         tick.emit(self.out, tick[self.value])
         tick.done()
 
@@ -30,14 +31,14 @@ class Total(Echo):
     class State:
         total: int = 0
 
-    def run(self, tick: mf.Tick[Any]) -> None:
+    def run(self, tick: Tick[Any]) -> None:
         tick.state.total += tick[self.value]
         tick.emit(self.out, tick.state.total)
         tick.done()
 
 
 class PooledTotal(Echo):
-    def run(self, tick: mf.Tick[Any]) -> None:
+    def run(self, tick: Tick[Any]) -> None:
         pool = tick.pool("totals")
         pool["all"] = pool.get("all", 0) + tick[self.value]
         tick.emit(self.out, pool["all"])
@@ -49,7 +50,7 @@ class NetworkConsumer(Consumer):
 
     def __init__(self) -> None:
         super().__init__(lambda pipe: pipe.filter(lambda _: False))
-        self.net = mf.Network(self.graph, "gaps")
+        self.net = Network(self.graph, "gaps")
 
     def _restart(self) -> None:
         pass
@@ -87,7 +88,7 @@ def test_a_state_is_tainted_until_the_gap_is_accepted(
 
 
 def test_a_gate_and_its_roll_up_are_tainted_until_the_next_control(consumer: NetworkConsumer) -> None:
-    consumer.net.add("it", mf.template("gate"), config={"open": False})
+    consumer.net.add("it", template("gate"), config={"open": False})
     sums(consumer.start(in_=IN, control=TABLE).map(int)).into(OUT)
     consumer.report("a", 0, lost(0, 0), TABLE)
     consumer.publish("a", 10)
@@ -101,7 +102,7 @@ def test_a_gate_and_its_roll_up_are_tainted_until_the_next_control(consumer: Net
 def test_a_template_with_keys_taints_only_that_of_the_gap(
     consumer: NetworkConsumer, name: str, config: dict[str, Any]
 ) -> None:
-    consumer.net.add("it", mf.template(name), config=config)
+    consumer.net.add("it", template(name), config=config)
     consumer.start(in_=IN).map(lambda _: 1).into(OUT)
     consumer.report("a", 0, lost(0, 0, scope="key", key="a"))
     for at, writer in enumerate("abab", 100):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.actors import Actor, In, Out, Tick, template
+from meshfold.actors import Actor, In, Network, Out, Tick, actor, template
 from meshfold.core.errors import WiringError
 from meshfold_core.history.history import History
 from meshfold_core.kernel.determinism import LogClock
@@ -54,7 +54,7 @@ def recording(count: int) -> History[int]:
 
 
 def install(graph: mf.Graph, actor: Any, **options: Any) -> mf.Route[int]:
-    net = mf.Network(graph, "net")
+    net = Network(graph, "net")
     net.add("model", actor, **options)
     net.start()
     graph.connect(net.route("model.out"), RESULTS)
@@ -85,7 +85,7 @@ def test_the_timers_of_an_actor_fire_at_their_own_times(run: str) -> None:
 
 def test_what_delay_and_collect_hold_at_the_end_reaches_the_last_window() -> None:
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("double", Double(), run="inline")
         net.add("delay", template("delay", seconds=5))
         net.add("collect", template("collect", count=7))
@@ -100,7 +100,7 @@ def test_what_delay_and_collect_hold_at_the_end_reaches_the_last_window() -> Non
 
 @pytest.mark.parametrize("policy", [None, mf.Retry(3, backoff=60)])
 def test_a_failure_in_a_thread_fails_the_replay(policy: mf.Retry | None) -> None:
-    @mf.actor
+    @actor
     def invert(sample: int) -> int:
         return 1 // (sample - 2)
 
@@ -114,7 +114,7 @@ def test_a_tick_that_never_ends_is_an_error(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(actor_waiting, "STALLED_S", 0.01)
     release = threading.Event()
 
-    @mf.actor
+    @actor
     def stuck(sample: int) -> int:
         release.wait()
         return sample

@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 import meshfold as mf
+from meshfold.actors import Network, template
 
 
 @pytest.mark.parametrize(
-    ("template", "used", "name", "given"),
+    ("use", "used", "name", "given"),
     [
         ("window", {"aggregate": "sum", "size": 3}, "grace", "1s"),
         ("window", {"aggregate": "sum", "size": 3}, "results", "first"),
@@ -24,10 +25,10 @@ import meshfold as mf
     ],
 )
 def test_a_template_rejects_a_parameter_that_its_other_parameters_disable(
-    template: str, used: dict[str, Any], name: str, given: object
+    use: str, used: dict[str, Any], name: str, given: object
 ) -> None:
     with mf.Graph() as graph:
-        net = mf.Network(graph, "net")
-        net.add("valid", mf.template(template, **used))
+        net = Network(graph, "net")
+        net.add("valid", template(use, **used))
         with pytest.raises(mf.MeshfoldError, match="does not use"):
-            net.add("invalid", mf.template(template, **{**used, name: given}))
+            net.add("invalid", template(use, **{**used, name: given}))

@@ -16,6 +16,7 @@ import zmq
 
 import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, free_port, on_the_beat, until
+from meshfold.actors import Actor, In, Network, Out, Tick
 from meshfold.core import Schema
 
 __all__ = ("measure",)
@@ -107,13 +108,13 @@ def _stream(readers: int, frames: int, *, is_peer: bool) -> tuple[float, int]:
     return usage.us_each(frames) / 1e3, lost
 
 
-class Corner(mf.Actor):
+class Corner(Actor):
     """Answers a frame with its last byte."""
 
-    frame = mf.In(FRAME)
-    last = mf.Out(int)
+    frame = In(FRAME)
+    last = Out(int)
 
-    def run(self, tick: mf.Tick[Any]) -> None:
+    def run(self, tick: Tick[Any]) -> None:
         tick.done(last=int(tick[self.frame][-1, -1, -1]))
 
 
@@ -124,7 +125,7 @@ def _to_an_actor(frames: int) -> Comparison:
     ours: list[float] = []
     theirs: list[float] = []
     with mf.Graph() as graph:
-        network = mf.Network(graph, "camera")
+        network = Network(graph, "camera")
         network.add("corner", Corner(), run="process")
         network.start()
         with network, graph.stream(network.route("corner.last")) as stream:

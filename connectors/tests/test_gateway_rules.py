@@ -14,6 +14,7 @@ import meshfold as mf
 from mesh.tests.support.guide_rules import rules_of, toml_blocks
 from meshfold.actors import Effects
 from meshfold.connectors import Reading, Readings, Setup
+from meshfold.core import WriteBinding
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway import plan
 from meshfold_connectors.gateway.runner import Gateway
@@ -142,7 +143,7 @@ async def test_the_gateway_of_the_guide_runs_under_its_rules_and_is_explained(
     office = await mesh.start("office")
     gateway = await start_gateway(mesh, file)
     (row, *_) = await mesh.until(lambda: Table.rows, within="2m")
-    setpoint = mf.WriteBinding.logical(
+    setpoint = WriteBinding.logical(
         "gateway", "line-7", "setpoint", schema=mf.Schema.float(), acknowledged=True
     )
     await office.request(setpoint.request, -18.0, key="limit")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.core import KeyState, increase, time_weighted_mean
+from meshfold.core import KeyState, ManualClock, increase, time_weighted_mean
 from meshfold.core.sensors import ChangeFilter, ThresholdFilter
 from meshfold_native import (
     STORE_PRODUCER,
@@ -46,7 +46,7 @@ class Consumer:
         self._open()
 
     def _open(self) -> None:
-        self.graph = mf.Graph(name="reader", clock=mf.ManualClock(START))
+        self.graph = mf.Graph(name="reader", clock=ManualClock(START))
         self.graph.observe(OUT, self._record)
         self.operator = self._build(self.graph.pipe(IN)).into(OUT)
 

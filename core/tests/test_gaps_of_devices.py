@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
+from meshfold.core import ManualClock
 from meshfold_native import (
     ANY_PRODUCER,
     ROUTE_WRITERS,
@@ -42,7 +43,7 @@ class Consumer:
     """A pipeline with durable inputs. Times are in seconds."""
 
     def __init__(self, build: Build) -> None:
-        self.graph = mf.Graph(name="reader", clock=mf.ManualClock(START))
+        self.graph = mf.Graph(name="reader", clock=ManualClock(START))
         #: whether each result is tainted
         self.tainted: list[bool] = []
         self.graph.observe(OUT, lambda event: self.tainted.append("STATE_PARTIAL" in event.taints))

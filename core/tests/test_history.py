@@ -16,6 +16,7 @@ import pyarrow as pa
 import pytest
 
 import meshfold as mf
+from meshfold.core import ManualClock
 from meshfold.core.errors import ConfigError, SchemaMismatch, WiringError
 from meshfold_core.history.gap import Gap
 from meshfold_core.history.history import WRITTEN_MAX
@@ -54,7 +55,7 @@ def trips() -> mf.History[Trip]:
 def speeds(*samples: tuple[str, int, float]) -> mf.History[float]:
     """Each sample has a vehicle, the second in which it is published, and a value."""
     events: list[mf.Event[float]] = []
-    clock = mf.ManualClock()
+    clock = ManualClock()
     with mf.Graph(clock=clock) as graph:
         graph.observe(SPEEDS, events.append)
         now = 0
@@ -77,12 +78,26 @@ def test_each_field_is_a_column_of_its_type() -> None:
         "stops",
         "driver",
         "state_partial",
+        "id",
     ]
     assert frame["time"].dtype == polars.Datetime("ns", "UTC")
-    assert frame.drop("time", "device").rows() == [
+    assert frame.drop("time", "device", "id").rows() == [
         ("k", 1.0, NOON, Decimal(4), [], None, False),
         (None, 2.5, NOON, Decimal("9.5"), ["a", "b"], "ada", False),
     ]
+
+
+def test_a_pandas_frame_has_timestamps_ids_and_exact_integers() -> None:
+    counts = mf.route("meter/line/counts", int | None)
+    with mf.Graph() as graph:
+        events = [graph.publish(counts, count, time=NOON) for count in (2**53 + 1, None)]
+    history = mf.History(counts, events)
+    frame = history.to_pandas()
+    assert list(frame["time"]) == [NOON, NOON]
+    assert list(frame["id"]) == [event.id for event in events]
+    assert (frame["value"][0], list(frame["value"].isna())) == (2**53 + 1, [False, True])
+    with pytest.raises(TypeError, match="to_pandas"):
+        type(frame)(history)
 
 
 def test_an_empty_history_has_the_same_columns() -> None:
@@ -100,7 +115,7 @@ def test_a_field_keeps_its_name_and_a_batch_has_its_rows() -> None:
         event = graph.publish(batches, pa.record_batch({"time": [7, 8]}))
     table = pa.table(mf.History(batches, [event]))
     assert (table.column_names, table["time"].to_pylist()) == (
-        ["event_time", "device", "key", "time"],
+        ["event_time", "device", "key", "time", "id"],
         [7, 8],
     )
 
@@ -151,7 +166,7 @@ def test_other_formats_have_the_columns(tmp_path: Path) -> None:
         polars.read_parquet(tmp_path / "trips.parquet")
         .drop("id")
         .sort("time")
-        .equals(polars.DataFrame(trips()))
+        .equals(polars.DataFrame(trips()).drop("id"))
     )
     first = next(csv.DictReader((tmp_path / "trips.csv").read_text().splitlines()))
     assert (first["time"], first["stops"]) == ("1970-01-01T00:00:02.000000000Z", '["a", "b"]')

@@ -10,7 +10,7 @@ import pytest
 
 import meshfold as mf
 from core.tests.test_gaps import IN, OUT, START, Consumer, S, lost
-from meshfold.core import event_time
+from meshfold.core import ManualClock, event_time
 from meshfold.core.errors import WiringError
 
 LOW, HIGH = 2, 5
@@ -50,7 +50,7 @@ def test_a_sensor_that_reports_only_changes_has_the_alarms_of_a_polled_one(seed:
         "on change": [(at, now) for at, now in enumerate(signal, 1) if at == 1 or now != signal[at - 2]],
     }
     seen: dict[str | None, list[int]] = {key: [] for key in readings}
-    with mf.Graph(clock=mf.ManualClock(START + 100 * S)) as graph:
+    with mf.Graph(clock=ManualClock(START + 100 * S)) as graph:
         graph.observe(OUT, lambda event: seen[event.key].append(event.value))
         alarms(graph.pipe(IN), high_s, low_s).into(OUT)
         for at, key, value in sorted((at, own, now) for own, rows in readings.items() for at, now in rows):
@@ -60,7 +60,7 @@ def test_a_sensor_that_reports_only_changes_has_the_alarms_of_a_polled_one(seed:
 
 
 def test_the_clock_of_a_graph_ends_a_delay_without_another_event() -> None:
-    clock = mf.ManualClock(START + S)
+    clock = ManualClock(START + S)
     seen: list[int] = []
     with mf.Graph(clock=clock) as graph:
         alarms(graph.pipe(IN), 3, 1).observe(seen.append)

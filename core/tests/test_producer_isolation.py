@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.core import KeyState
+from meshfold.core import KeyState, ManualClock
 from meshfold.core.sensors import ChangeFilter
 from meshfold_native import Report, producer_faults, push_progress, set_storage_time
 
@@ -26,7 +26,7 @@ class Reader:
     """A graph with one operator, which gets the events of remote producers."""
 
     def __init__(self, build: Callable[[mf.Graph], mf.Pipeline[Any]]) -> None:
-        self.clock = mf.ManualClock(START)
+        self.clock = ManualClock(START)
         self.results: list[tuple[str | None, int, int]] = []
         self.faults: set[tuple[str, str]] = set()
         self._build = build

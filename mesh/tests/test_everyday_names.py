@@ -24,7 +24,7 @@ def loaded_by(code: str) -> list[str]:
 
 
 def test_each_name_is_a_public_name_of_its_package() -> None:
-    assert len(mf.__all__) <= 40
+    assert len(mf.__all__) <= 24
     for name in mf.__all__:
         homes = [package for package in (core, actors, errors, mesh) if name in package.__all__]
         assert homes and all(getattr(home, name) is getattr(mf, name) for home in homes), name
@@ -40,8 +40,17 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         _ = mf.Nod  # type: ignore[attr-defined]
 
 
+@pytest.mark.parametrize(
+    ("name", "advice"), [("Network", "from meshfold.actors import Network"), ("sum", "use `sum_")]
+)
+def test_a_wrong_guess_names_the_right_way(name: str, advice: str) -> None:
+    with pytest.raises(AttributeError, match=advice):
+        getattr(mf, name)
+
+
 def test_only_what_is_used_is_loaded() -> None:
     assert loaded_by("pass") == []
+    assert "meshfold.actors" not in loaded_by("from meshfold import core")
     assert not [name for name in loaded_by("mf.Graph()") if name.startswith(("meshfold_mesh", "nats"))]
 
 

@@ -12,6 +12,7 @@ import pytest
 import meshfold as mf
 from connectors.tests.support.api_client import ApiClient
 from meshfold.connectors import HttpApi
+from meshfold.core import WriteBinding
 from meshfold.mesh import LocalMesh, Node
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 
@@ -52,7 +53,7 @@ class Order:
 
 
 QUOTE = mf.call("shop/prices/quote", Order, dict[str, float])
-LIGHT = mf.WriteBinding.logical("shop", "light", "level", schema=mf.Schema.float())
+LIGHT = WriteBinding.logical("shop", "light", "level", schema=mf.Schema.float())
 
 
 def _dim(level: float) -> float:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 import re
+import time
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from numbers import Integral, Real
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from meshfold_core.errors import WiringError
 
@@ -22,6 +23,7 @@ __all__ = (
     "EventDuration",
     "Instant",
     "TimeBound",
+    "age_ns",
     "bound_ns",
     "event_ns",
     "fields_to_seconds",
@@ -44,7 +46,8 @@ else:
 #: A timezone-aware `datetime`, or integer nanoseconds since the Unix epoch.
 Instant: TypeAlias = datetime | int
 #: An `Instant`, a `date`, or one of them in ISO 8601, such as `"2026-03-02"`. A date means midnight UTC.
-TimeBound: TypeAlias = Instant | date | str
+#: An `EventDuration` is an age: `"1d"` is one day ago.
+TimeBound: TypeAlias = Instant | date | EventDuration
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNIT_NS: Final = {
@@ -124,16 +127,25 @@ def event_ns(duration: EventDuration, name: str) -> int:
     return ns
 
 
+def age_ns(bound: TimeBound | None) -> int | None:
+    """Return the age in nanoseconds if a bound is written as one."""
+    return _exact_ns(bound)
+
+
 def bound_ns(bound: TimeBound, name: str) -> int:
     """Convert a bound of a time range to nanoseconds since the Unix epoch.
 
-    :raises WiringError: if it is neither a date nor a time with a zone
+    :raises WiringError: if it is not a date, a time with a zone, or an age
     """
+    if isinstance(bound, timedelta) or age_ns(bound) is not None:
+        return time.time_ns() - event_ns(cast(EventDuration, bound), name)
     if isinstance(bound, str):
         try:
             bound = (date if len(bound) <= len("2026-03-02") else datetime).fromisoformat(bound)
         except ValueError:
-            raise _refusal(bound, name, "write it as 2026-03-02 or 2026-03-02T08:00Z") from None
+            raise _refusal(
+                bound, name, "write it as 2026-03-02, 2026-03-02T08:00Z, or 2h for two hours ago"
+            ) from None
     if isinstance(bound, datetime) or not isinstance(bound, date):
         return instant_ns(bound, name)
     return instant_ns(datetime(bound.year, bound.month, bound.day, tzinfo=UTC), name)

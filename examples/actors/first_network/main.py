@@ -3,18 +3,19 @@
 from dataclasses import dataclass
 
 import meshfold as mf
+from meshfold.actors import Actor, In, Network, Out, Tick, actor
 
 
-@mf.actor
+@actor
 def to_celsius(fahrenheit: float) -> float:
     return (fahrenheit - 32) / 1.8
 
 
-class Alarm(mf.Actor):
+class Alarm(Actor):
     """Reports each time the temperature crosses a limit."""
 
-    celsius = mf.In(float)
-    message = mf.Out(str)
+    celsius = In(float)
+    message = Out(str)
 
     @dataclass
     class Config:
@@ -24,7 +25,7 @@ class Alarm(mf.Actor):
     class State:
         hot: bool = False
 
-    def run(self, tick: mf.Tick[State]) -> None:
+    def run(self, tick: Tick[State]) -> None:
         hot = tick[self.celsius] > self.config.limit
         if hot != tick.state.hot:
             tick.emit(self.message, f"{'too hot' if hot else 'normal'}: {tick[self.celsius]:.0f} C")
@@ -33,7 +34,7 @@ class Alarm(mf.Actor):
 
 
 graph = mf.Graph()
-with mf.Network(graph, "kiln") as net:
+with Network(graph, "kiln") as net:
     net.add("convert", to_celsius)
     net.add("alarm", Alarm, config={"limit": 90.0})
     net.connect("convert.out", "alarm.celsius")

@@ -8,21 +8,22 @@ from functools import partial
 from itertools import islice
 
 import meshfold as mf
+from meshfold.actors import Network, actor, template
 from meshfold.mesh import NodePlacement
 
 readings = mf.route("gateway/kiln/celsius", float, retention="1d")
 warnings = mf.route("office/kiln/warnings", str, retention="1d")
 
 
-@mf.actor
+@actor
 def warn(celsius: float) -> str:
     return f"the kiln has {celsius:.0f} degrees"
 
 
 def kiln(node: mf.Node, graph: mf.Graph) -> None:
     """Every node declares the whole network, and runs its part as a consumer."""
-    net = mf.Network(graph, "kiln", placement=NodePlacement(node))
-    net.add("hot", mf.template("branch", when="value > 900"), on="gateway")
+    net = Network(graph, "kiln", placement=NodePlacement(node))
+    net.add("hot", template("branch", when="value > 900"), on="gateway")
     net.add("warn", warn, on="office")
     net.connect("hot.yes", "warn.celsius")
     if node.name == "gateway":

@@ -11,6 +11,7 @@ from pathlib import Path
 from fatigue import Cycle
 
 import meshfold as mf
+from meshfold.mesh import LocalMesh
 
 GATEWAY = Path(__file__).with_name("gateway.toml")
 #: The loads of each run, and the number of cycles that they complete.
@@ -20,7 +21,7 @@ cycles = mf.route("crane/boom/cycles", Cycle, retention="7d")
 with (
     tempfile.TemporaryDirectory() as state,
     tempfile.TemporaryDirectory() as logs,
-    mf.LocalMesh(state) as mesh,
+    LocalMesh(state) as mesh,
     mesh.node("hub") as hub,
 ):
     command = [sys.executable, "-m", "meshfold", "network", "run", GATEWAY, "--node", "crane"]

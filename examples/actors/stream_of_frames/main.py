@@ -3,16 +3,16 @@
 from itertools import count
 
 import meshfold as mf
-from meshfold.actors import ByteStream
+from meshfold.actors import Actor, ByteStream, In, Network, Out, actor, template
 from meshfold.core.errors import StreamClosed
 
 WIDTH = 320
 HEIGHT = 240
 
 
-class Camera(mf.Actor):
-    fade_in = mf.In(int)
-    video = mf.Out(ByteStream)
+class Camera(Actor):
+    fade_in = In(int)
+    video = Out(ByteStream)
 
     def run(self, tick):
         try:
@@ -26,7 +26,7 @@ class Camera(mf.Actor):
         tick.done()
 
 
-@mf.actor
+@actor
 def wait_for_light(video: ByteStream) -> None:
     print("reading", video.content_type)
     for number, frame in enumerate(video):
@@ -35,9 +35,9 @@ def wait_for_light(video: ByteStream) -> None:
             break
 
 
-with mf.Graph() as graph, mf.Network(graph, "door") as net:
+with mf.Graph() as graph, Network(graph, "door") as net:
     net.add("camera", Camera)
-    net.add("frames", mf.template("rebatch", bytes=WIDTH * HEIGHT))
+    net.add("frames", template("rebatch", bytes=WIDTH * HEIGHT))
     net.add("detect", wait_for_light)
     net.connect("camera.video", "frames.in")
     net.connect("frames.out", "detect.video")

@@ -5,15 +5,15 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import meshfold as mf
-from meshfold.actors import Effects
+from meshfold.actors import Effects, Network, template
 
-with mf.Graph() as graph, mf.Network(graph, "shop", effects=Effects(listen=["127.0.0.1:*"])) as net:
-    net.add("listen", mf.template("http_listen", path="/orders", methods=["POST"]))
-    net.add("valid", mf.template("branch", when="exists(body.count) and type_of(body.count) == 'number'"))
-    net.add("price", mf.template("compute", expression="{'total': round(body.count * 4.2, 2)}"))
-    net.add("accept", mf.template("http_reply", status=201))
-    net.add("reason", mf.template("constant", value={"error": "count must be a number"}, once=False))
-    net.add("reject", mf.template("http_reply", status=422))
+with mf.Graph() as graph, Network(graph, "shop", effects=Effects(listen=["127.0.0.1:*"])) as net:
+    net.add("listen", template("http_listen", path="/orders", methods=["POST"]))
+    net.add("valid", template("branch", when="exists(body.count) and type_of(body.count) == 'number'"))
+    net.add("price", template("compute", expression="{'total': round(body.count * 4.2, 2)}"))
+    net.add("accept", template("http_reply", status=201))
+    net.add("reason", template("constant", value={"error": "count must be a number"}, once=False))
+    net.add("reject", template("http_reply", status=422))
 
     # Every event derived from a request has the request id as its key, so the reply reaches the right client.
     net.connect("listen.request", "valid.in")

@@ -4,9 +4,10 @@ import contextlib
 from collections.abc import AsyncGenerator
 
 import meshfold as mf
+from meshfold.core import WriteBinding
 from meshfold.core.writes import Shadow
 
-brightness = mf.WriteBinding.logical("lamp-3", "light", "brightness", schema=mf.Schema.float("percent"))
+brightness = WriteBinding.logical("lamp-3", "light", "brightness", schema=mf.Schema.float("percent"))
 
 
 async def dim(percent: float) -> float:

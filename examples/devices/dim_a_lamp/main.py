@@ -11,6 +11,7 @@ from pathlib import Path
 from lamp import brightness, running_lamp
 
 import meshfold as mf
+from meshfold.mesh import LocalMesh
 
 RULES = Path(__file__).with_name("rules.toml")
 
@@ -44,6 +45,6 @@ async def main() -> None:
 
 
 folder = tempfile.TemporaryDirectory()
-with folder, mf.LocalMesh(Path(folder.name), name="home") as mesh, mesh.node("hub"):
+with folder, LocalMesh(Path(folder.name), name="home") as mesh, mesh.node("hub"):
     subprocess.run(["meshfold", "apply", RULES, "--context", "home"], check=True, stdout=subprocess.PIPE)
     asyncio.run(main())

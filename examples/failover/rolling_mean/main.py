@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 
 import meshfold as mf
+from meshfold.mesh import LocalMesh
 
 RULES = Path(__file__).with_name("rules.toml")
 readings = mf.route("hub/kiln/celsius", float, retention="1d")
@@ -20,7 +21,7 @@ def serve(name: str) -> None:
 
 if __name__ == "__main__":
     folder = tempfile.TemporaryDirectory()
-    with folder, mf.LocalMesh(Path(folder.name), name="kiln") as mesh, mesh.node("hub") as hub:
+    with folder, LocalMesh(Path(folder.name), name="kiln") as mesh, mesh.node("hub") as hub:
         subprocess.run(["meshfold", "apply", RULES, "--context", "kiln"], check=True, stdout=subprocess.PIPE)
         results = hub.stream(averages).blocking()
         for name, values in (("a", [10.0, 20.0]), ("b", [30.0, 40.0])):

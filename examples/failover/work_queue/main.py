@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 import meshfold as mf
+from meshfold.mesh import LocalMesh
 
 RULES = Path(__file__).with_name("rules.toml")
 jobs = mf.route("hub/math/jobs", int, retention="1d")
@@ -36,6 +37,6 @@ async def main(hub: mf.Node) -> None:
 
 
 folder = tempfile.TemporaryDirectory()
-with folder, mf.LocalMesh(Path(folder.name), name="queue") as mesh, mesh.node("hub") as hub:
+with folder, LocalMesh(Path(folder.name), name="queue") as mesh, mesh.node("hub") as hub:
     subprocess.run(["meshfold", "apply", RULES, "--context", "queue"], check=True, stdout=subprocess.PIPE)
     asyncio.run(main(hub))

@@ -5,9 +5,10 @@ Needs: nothing.
 import random
 
 import meshfold as mf
+from meshfold.core import ManualClock
 from meshfold.core.errors import WiringError
 
-clock = mf.ManualClock()
+clock = ManualClock()
 graph = mf.Graph(clock=clock)
 noise = graph.flow.ephemeral("dice-1", "noise", "roll", schema=mf.Schema.int(), ttl="1m", seed=7)
 kept = mf.route("dice-1/noise/kept", int)

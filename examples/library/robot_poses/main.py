@@ -9,6 +9,7 @@ import numpy
 from scipy.spatial.transform import Rotation
 
 import meshfold as mf
+from meshfold.actors import Network, template
 from meshfold.library import Points, Poses, Signal
 
 MOUNT = numpy.array([[0.2, 0.0, 0.5]])
@@ -31,9 +32,9 @@ else:
     readings = numpy.hstack((turning, orientation(seconds).inv().apply([0, 0, 9.81])))
     readings += numpy.random.default_rng(0).normal(0, 0.05, readings.shape)
 
-with mf.Graph() as graph, mf.Network(graph, "robot") as net:
-    net.add("imu", mf.template("geometry.imu", unit="deg/s"))
-    net.add("frames", mf.template("geometry.frames", target="world"))
+with mf.Graph() as graph, Network(graph, "robot") as net:
+    net.add("imu", template("geometry.imu", unit="deg/s"))
+    net.add("frames", template("geometry.frames", target="world"))
     net.connect("imu.out", "frames.poses")
     placed: list[numpy.ndarray] = []
     graph.observe(net.route("frames.out"), lambda event: placed.append(event.value.positions))

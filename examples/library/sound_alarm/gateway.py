@@ -1,6 +1,7 @@
 """What each gateway runs."""
 
 import meshfold as mf
+from meshfold.actors import Network, template
 from meshfold.library import Signal
 
 sound = mf.route("hub/hall/sound", Signal, retention="1d")
@@ -9,10 +10,10 @@ loud = mf.route("line-7/hall/loud", bool, retention="1d")
 
 
 def watch(graph: mf.Graph) -> None:
-    net = mf.Network(graph, "noise")
-    net.add("clean", mf.template("signal.filter", kind="highpass", hz=80))
-    net.add("spectrum", mf.template("signal.spectrum", size=2048))
-    net.add("bands", mf.template("signal.band_power", bands={"voice": [200, 1000], "hiss": [2000, 4000]}))
+    net = Network(graph, "noise")
+    net.add("clean", template("signal.filter", kind="highpass", hz=80))
+    net.add("spectrum", template("signal.spectrum", size=2048))
+    net.add("bands", template("signal.band_power", bands={"voice": [200, 1000], "hiss": [2000, 4000]}))
     net.connect("clean.out", "spectrum.in")
     net.connect("spectrum.out", "bands.in")
     net.start()

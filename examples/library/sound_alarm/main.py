@@ -12,16 +12,18 @@ from pathlib import Path
 from gateway import loud, powers, serve, sound, watch
 
 import meshfold as mf
+from meshfold.actors import Network, template
 from meshfold.library import Signal
+from meshfold.mesh import LocalMesh
 
 RULES = Path(__file__).with_name("rules.toml")
 RECORDING = "/usr/share/pocketsphinx/test/data/cards/005.wav"
 
 
 def read(path: Path) -> list[Signal]:
-    with mf.Graph() as graph, mf.Network(graph, "file") as net:
+    with mf.Graph() as graph, Network(graph, "file") as net:
         blocks: list[Signal] = []
-        net.add("wav", mf.template("signal.decode_wav", size=4000))
+        net.add("wav", template("signal.decode_wav", size=4000))
         graph.observe(net.route("wav.out"), lambda event: blocks.append(event.value))
         net.publish("wav.in", path.read_bytes())
         net.start()
@@ -32,7 +34,7 @@ def read(path: Path) -> list[Signal]:
 def main(path: Path, folder: Path) -> None:
     blocks = read(path)
     halves = {"a": blocks[: len(blocks) // 2], "b": blocks[len(blocks) // 2 :]}
-    with mf.Graph() as alone, mf.LocalMesh(folder, name="hall") as mesh, mesh.node("hub") as hub:
+    with mf.Graph() as alone, LocalMesh(folder, name="hall") as mesh, mesh.node("hub") as hub:
         subprocess.run(["meshfold", "apply", RULES, "--context", "hall"], check=True, stdout=subprocess.PIPE)
         # A graph that never fails shows what the gateways should report.
         watch(alone)

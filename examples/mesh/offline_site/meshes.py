@@ -5,13 +5,13 @@ import sys
 import time
 from pathlib import Path
 
-import meshfold as mf
+from meshfold.mesh import LocalMesh
 
 folder = Path(sys.argv[1])
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 with (
-    mf.LocalMesh(folder / "ship", name="ship") as ship,
-    mf.LocalMesh(folder / "harbour", name="harbour") as harbour,
+    LocalMesh(folder / "ship", name="ship") as ship,
+    LocalMesh(folder / "harbour", name="harbour") as harbour,
     ship.node("hub"),
     harbour.node("hub"),
 ):

@@ -5,6 +5,7 @@ import math
 import time
 
 import meshfold as mf
+from meshfold.actors import Network, template
 from meshfold.library import Image
 from meshfold_media import SceneState
 
@@ -71,8 +72,8 @@ CAMERA = {"position": [1.2, 1.3, 2.0], "target": [0.1, 0.4, 0], "fov": 38}
 
 async def robot(node: mf.Node) -> None:
     """Publish a target that moves in a circle, with the joint angles that reach it."""
-    with mf.Network(node.graph, "control") as net:
-        net.add("solve", mf.template("scene.inverse_kinematics", objects=ARM, joints=LIMITS, tip="tip"))
+    with Network(node.graph, "control") as net:
+        net.add("solve", template("scene.inverse_kinematics", objects=ARM, joints=LIMITS, tip="tip"))
         await asyncio.to_thread(net.start)
         node.graph.connect(net.route("solve.out"), poses)
         node.share(poses)
@@ -84,12 +85,12 @@ async def robot(node: mf.Node) -> None:
             await asyncio.sleep(0.2)
 
 
-def add_paint(net: mf.Network) -> None:
+def add_paint(net: Network) -> None:
     """Add a glossy material with diagonal warning stripes, which move with each segment."""
-    net.add("tilt", mf.template("shader.node", operation="dot", values={"a": "position", "b": [1, 1, 1]}))
-    net.add("bands", mf.template("shader.node", operation="bands", values={"scale": 6}))
-    net.add("stripes", mf.template("shader.ramp", stops=[[0.15, "#202020"], [0.3, "object_color"]]))
-    net.add("paint", mf.template("shader.material", roughness=0.35))
+    net.add("tilt", template("shader.node", operation="dot", values={"a": "position", "b": [1, 1, 1]}))
+    net.add("bands", template("shader.node", operation="bands", values={"scale": 6}))
+    net.add("stripes", template("shader.ramp", stops=[[0.15, "#202020"], [0.3, "object_color"]]))
+    net.add("paint", template("shader.material", roughness=0.35))
     net.connect("tilt.out", "bands.vector")
     net.connect("bands.out", "stripes.in")
     net.connect("stripes.out", "paint.color")
@@ -97,8 +98,8 @@ def add_paint(net: mf.Network) -> None:
 
 async def twin(node: mf.Node) -> None:
     """Render a frame for each pose."""
-    with mf.Network(node.graph, "view") as net:
-        net.add("render", mf.template("scene.render", objects=ARM, camera=CAMERA, width=320, height=240))
+    with Network(node.graph, "view") as net:
+        net.add("render", template("scene.render", objects=ARM, camera=CAMERA, width=320, height=240))
         add_paint(net)
         net.connect("paint.out", "render.paint")
         await asyncio.to_thread(net.start)

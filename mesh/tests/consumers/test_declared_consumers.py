@@ -6,10 +6,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, doubling
 from meshfold.connectors import Sink
 from meshfold.core.errors import WiringError
+from meshfold.mesh import Consumer
 from meshfold_mesh.node.local_mesh import LocalMesh
 
 
@@ -22,7 +22,7 @@ async def test_they_are_consumers_and_have_their_names(mesh: LocalMesh) -> None:
         node.sink("table", sink, of=NUMBERS),
         node.queue("mail", NUMBERS),
     ]
-    assert all(isinstance(consumer, mf.Consumer) for consumer in consumers)
+    assert all(isinstance(consumer, Consumer) for consumer in consumers)
     assert [consumer.name for consumer in consumers] == ["copy", "double", "table", "mail"]
     with pytest.raises(WiringError, match="its node is not connected"):
         consumers[0].ready()

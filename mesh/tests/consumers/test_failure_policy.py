@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.actors import ByteStream
+from meshfold.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
+from meshfold.core import FlowPolicy
 from meshfold.testing import SimulatedMesh
 from meshfold_core.model.failure_policy import Skip
 from meshfold_core.operators.key_state import KeyState
@@ -124,9 +125,9 @@ def chain(
     """Return actors in a row, each with the input `value` and the output `out`."""
 
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
-        for number, (actor, options) in enumerate(actors):
-            net.add(f"a{number}", actor, **options)
+        net = Network(graph, "net")
+        for number, (added, options) in enumerate(actors):
+            net.add(f"a{number}", added, **options)
             if number:
                 net.connect(f"a{number - 1}.out", f"a{number}.value")
         net.start()
@@ -137,15 +138,15 @@ def chain(
     return build
 
 
-class Total(mf.Actor):
-    value = mf.In(int)
-    out = mf.Out(int)
+class Total(Actor):
+    value = In(int)
+    out = Out(int)
 
     @dataclass
     class State:
         total: int = 0
 
-    def run(self, tick: mf.Tick[State]) -> None:
+    def run(self, tick: Tick[State]) -> None:
         tick.state.total += tick[self.value]
         if tick[self.value] < 0:
             raise mf.Rejected("cannot handle a negative number")
@@ -153,7 +154,7 @@ class Total(mf.Actor):
 
 
 def checking(check: Callable[[int], int]) -> Any:
-    @mf.actor
+    @actor
     def step(value: int) -> int:
         return check(value)
 
@@ -305,14 +306,14 @@ async def test_an_actor_that_skips_has_no_dead_letters_and_one_with_many_does_no
 async def test_a_template_follows_its_policy_and_a_tick_with_two_inputs_is_redriven_whole(job: Job) -> None:
     check = Check(22)
 
-    @mf.actor
+    @actor
     def add(a: int, b: int) -> int:
         return check(a + b)
 
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("add", add, on_failure=mf.Retry(0))
-        net.add("rest", mf.template("modulo", a=7), types={"b": int}, on_failure=mf.Retry(1))
+        net.add("rest", template("modulo", a=7), types={"b": int}, on_failure=mf.Retry(1))
         net.start()
         graph.pipe(NUMBERS).filter(lambda value: value < 10).into(net.route("add.a"))
         graph.pipe(NUMBERS).filter(lambda value: value >= 10).into(net.route("add.b"))
@@ -356,7 +357,7 @@ async def test_kills_in_threaded_ticks_and_failed_steps_change_the_state_once(jo
         return value
 
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("slow", checking(slowly), run="thread", workers=2)
         net.add("total", Total, run="thread")
         net.connect("slow.out", "total.value", durable=True)
@@ -385,17 +386,17 @@ async def test_an_actor_in_a_process_keeps_its_state(job: Job) -> None:
     assert await job.reasons() == ["the actor a0: Rejected: cannot handle a negative number"]
 
 
-class Ticker(mf.Actor):
-    out = mf.Out(int)
+class Ticker(Actor):
+    out = Out(int)
 
     @dataclass
     class State:
         count: int = 0
 
-    def start(self, tick: mf.Tick[State]) -> None:
+    def start(self, tick: Tick[State]) -> None:
         tick.wake_after(1)
 
-    def on_timer(self, tick: mf.Tick[State]) -> None:
+    def on_timer(self, tick: Tick[State]) -> None:
         tick.state.count += 1
         tick.wake_after(1)
         tick.done(out=tick.state.count)
@@ -403,9 +404,9 @@ class Ticker(mf.Actor):
 
 async def test_a_pipeline_whose_only_sources_are_actors_continues_after_a_kill(job: Job) -> None:
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("ticker", Ticker, run="thread")
-        net.add("clock", mf.template("interval", every=1))
+        net.add("clock", template("interval", every=1))
         net.start()
         graph.connect(net.route("ticker.out"), RESULTS)
         graph.pipe(net.route("clock.out")).map(lambda tick: tick["count"]).into(COUNTS)
@@ -421,22 +422,22 @@ async def test_a_pipeline_whose_only_sources_are_actors_continues_after_a_kill(j
 async def test_a_byte_stream_passes_between_actors_also_if_its_step_is_repeated(job: Job) -> None:
     check = Check(0, times=2)
 
-    class Record(mf.Actor):
-        value = mf.In(int)
-        out = mf.Out(ByteStream)
+    class Record(Actor):
+        value = In(int)
+        out = Out(ByteStream)
 
-        def run(self, tick: mf.Tick[None]) -> None:
+        def run(self, tick: Tick[None]) -> None:
             with tick.open(self.out) as stream:
                 for _ in range(tick[self.value]):
                     stream.write(bytes(50_000))
             tick.done()
 
-    @mf.actor
+    @actor
     def size(value: ByteStream) -> int:
         return sum(len(chunk) for chunk in value)
 
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("record", Record)
         net.add("size", size)
         net.connect("record.out", "size.value")
@@ -454,18 +455,18 @@ async def test_a_byte_stream_passes_between_actors_also_if_its_step_is_repeated(
 @pytest.mark.parametrize(
     "flow",
     [
-        mf.FlowPolicy(overflow="drop_oldest"),
-        mf.FlowPolicy(backpressure="isolate"),
+        FlowPolicy(overflow="drop_oldest"),
+        FlowPolicy(backpressure="isolate"),
     ],
     ids=["queue", "isolate"],
 )
-async def test_status_counts_what_a_lossy_connection_drops(job: Job, flow: mf.FlowPolicy) -> None:
+async def test_status_counts_what_a_lossy_connection_drops(job: Job, flow: FlowPolicy) -> None:
     def slowly(value: int) -> int:
         time.sleep(5 if value == 0 else 0)
         return value
 
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("fast", checking(int))
         net.add("slow", checking(slowly), run="thread")
         net.connect("fast.out", "slow.value", flow=flow)
@@ -485,7 +486,7 @@ async def test_an_actor_that_cannot_start_is_a_problem_until_it_can(job: Job) ->
     check = Check(0)
 
     class Model(Total):
-        def start(self, tick: mf.Tick[Any]) -> None:
+        def start(self, tick: Tick[Any]) -> None:
             check(0)
 
     await job.start(chain((checking(int), {"run": "thread"}), (Model, {"run": "thread"})))
@@ -500,7 +501,7 @@ def test_inspecting_a_pipeline_starts_no_actor() -> None:
     started = list[int]()
 
     class Model(Total):
-        def start(self, tick: mf.Tick[Any]) -> None:
+        def start(self, tick: Tick[Any]) -> None:
             started.append(1)
 
     threads = set(threading.enumerate())

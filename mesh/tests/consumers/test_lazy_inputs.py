@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
+from meshfold.actors import Actor, In, Network, Out, Tick
 from meshfold.core import History, PayloadPolicy, Retry, event_labels
 from meshfold.testing import SimulatedMesh
 
@@ -36,19 +37,19 @@ office = ["office", "panel"]
 Build = Callable[[mf.Graph], object]
 
 
-class Describe(mf.Actor):
-    frame = mf.In(bytes)
-    out = mf.Out(str)
+class Describe(Actor):
+    frame = In(bytes)
+    out = Out(str)
 
-    def run(self, tick: mf.Tick[None]) -> None:
+    def run(self, tick: Tick[None]) -> None:
         tick.done(out=tick.fetch(self.frame).decode())
 
 
-class DescribeInLoop(mf.Actor):
-    frame = mf.In(bytes)
-    out = mf.Out(str)
+class DescribeInLoop(Actor):
+    frame = In(bytes)
+    out = Out(str)
 
-    async def run(self, tick: mf.Tick[None]) -> None:
+    async def run(self, tick: Tick[None]) -> None:
         tick.done(out=tick[self.frame].decode())
 
 
@@ -56,9 +57,9 @@ def with_map(graph: mf.Graph) -> None:
     graph.pipe(FRAMES).filter(event_labels.contains("motion")).map(bytes.decode).into(SEEN)
 
 
-def with_actor(kind: type[mf.Actor] = Describe, **options: Any) -> Build:
+def with_actor(kind: type[Actor] = Describe, **options: Any) -> Build:
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "look")
+        net = Network(graph, "look")
         net.add("describe", kind, **options)
         net.start()
         graph.pipe(FRAMES).filter(event_labels.contains("motion")).into(net.route("describe.frame"))

@@ -11,6 +11,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.core.errors import FrameRejected, WiringError
+from meshfold.mesh import Consumer
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.pipelines import live_inputs
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
@@ -28,7 +29,7 @@ OWN = mf.route("worker/line/numbers", int, retention="1d")
 SUMS = mf.route("worker/line/sums", int, retention="1d")
 
 
-def declare(node: mf.Node, numbers: mf.Route[int] = NUMBERS, **options: Any) -> mf.Consumer:
+def declare(node: mf.Node, numbers: mf.Route[int] = NUMBERS, **options: Any) -> Consumer:
     return node.pipe(numbers).scan(mf.sum_()).into(SUMS, name="sums", **options)
 
 
@@ -132,7 +133,7 @@ async def test_a_skip_that_arrives_after_an_outage_repeats_no_own_event(
 
 async def test_an_event_that_is_read_again_is_not_counted_as_recovered(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    handlers = list[mf.Consumer]()
+    handlers = list[Consumer]()
     handled = list[int]()
 
     async def handle(number: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import meshfold as mf
+from meshfold.core import WriteBinding
 from meshfold.testing import SimulatedMesh
 
 pytestmark = pytest.mark.slow
@@ -15,7 +16,7 @@ OUTAGE = "12s"
 @pytest.mark.mesh(rules='roles.panel.calls = ["pump/motor/rpm"]\nnodes.panel = ["panel"]\n')
 async def test_a_setpoint_is_served(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    setpoint = mf.WriteBinding.logical("pump", "motor", "rpm", schema=mf.Schema.int())
+    setpoint = WriteBinding.logical("pump", "motor", "rpm", schema=mf.Schema.int())
     pump, panel = await mesh.start("pump", "panel")
     with mesh.disconnect(pump):
         pump.graph.writes.bind(setpoint).device(lambda rpm: rpm)

@@ -11,6 +11,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
+from meshfold.mesh import LocalMesh
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log.writing.writer import RouteWriter
 
@@ -127,7 +128,7 @@ async def test_cancelling_the_close_ends_the_wait(simulated_mesh: SimulatedMesh)
 
 @pytest.mark.slow
 @pytest.mark.real_server("a real node closes sooner after its start than a simulated one")
-async def test_a_run_that_ends_at_once_sends_the_backlog(mesh: mf.LocalMesh) -> None:
+async def test_a_run_that_ends_at_once_sends_the_backlog(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("depot"):
             pass

@@ -9,12 +9,13 @@ import pytest
 import meshfold as mf
 from meshfold.actors import Network
 from meshfold.core.errors import WiringError
+from meshfold.mesh import LocalMesh
 from meshfold_mesh.base.reply import Reply
 
 LEVEL = mf.route("hub/tank/level", int)
 
 
-async def test_run_in_an_event_loop_leaves_the_node_usable(mesh: mf.LocalMesh) -> None:
+async def test_run_in_an_event_loop_leaves_the_node_usable(mesh: LocalMesh) -> None:
     node = mesh.node("hub")
     with pytest.raises(WiringError, match="async with node"):
         node.run()
@@ -23,12 +24,12 @@ async def test_run_in_an_event_loop_leaves_the_node_usable(mesh: mf.LocalMesh) -
 
 
 @pytest.mark.real_server("signals belong to the real main thread")
-async def test_run_in_another_thread_names_the_plain_block(mesh: mf.LocalMesh) -> None:
+async def test_run_in_another_thread_names_the_plain_block(mesh: LocalMesh) -> None:
     with pytest.raises(WiringError, match="`with node:`"):
         await asyncio.to_thread(mesh.node("hub").run)
 
 
-async def test_a_plain_block_of_an_election_does_not_campaign(mesh: mf.LocalMesh) -> None:
+async def test_a_plain_block_of_an_election_does_not_campaign(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         leading = hub.election("line").lead()
         with pytest.raises(WiringError, match="async with"), leading:
@@ -37,7 +38,7 @@ async def test_a_plain_block_of_an_election_does_not_campaign(mesh: mf.LocalMesh
             assert lease.valid
 
 
-async def test_a_stream_does_not_wait_in_the_event_loop_that_feeds_it(mesh: mf.LocalMesh) -> None:
+async def test_a_stream_does_not_wait_in_the_event_loop_that_feeds_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         with hub.stream(LEVEL) as stream:
             for iterate in (stream.blocking, stream.columns):

@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.core import Graph
+from meshfold.core import Graph, WriteBinding
 from meshfold.core.errors import GrantDenied, Rejected, TransportTimeout, WiringError
 from meshfold.core.writes import DeviceState, Shadow
+from meshfold.mesh import LocalMesh
 from meshfold.testing import SimulatedMesh
 
 RULES = """
@@ -33,7 +34,7 @@ wide = ["other"]
 """
 pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 
-OPENING = mf.WriteBinding.logical("valve", "flow", "open", schema=mf.Schema.float("%"), report_within="3s")
+OPENING = WriteBinding.logical("valve", "flow", "open", schema=mf.Schema.float("%"), report_within="3s")
 LEVEL = mf.route("plc/tank/level", float)
 WANTED = mf.route("panel/tank/wanted", float, retention="1d")
 STABLE = "COHERENCE_STABLE"
@@ -230,7 +231,7 @@ async def test_a_stopping_node_applies_the_last_request_of_its_app(simulated_mes
 
 
 @pytest.mark.real_server("the node runs its event loop in a thread")
-def test_an_async_device_is_declared_before_its_node_is_entered(mesh: mf.LocalMesh) -> None:
+def test_an_async_device_is_declared_before_its_node_is_entered(mesh: LocalMesh) -> None:
     valve = Valve("async")
     node = mesh.node("valve")
     shadow = node.graph.writes.bind(OPENING)

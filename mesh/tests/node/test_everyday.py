@@ -15,7 +15,9 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
+from meshfold.core import Action
 from meshfold.core.errors import EncodeError, GrantDenied, WiringError
+from meshfold.mesh import LocalMesh
 from meshfold.security import Capability
 from meshfold.testing import SimulatedMesh
 
@@ -129,8 +131,8 @@ async def test_a_refused_stream_or_pipeline_leaves_nothing_attached(simulated_me
 
 
 @pytest.mark.slow
-async def test_declarations_start_when_the_node_is_entered(mesh: mf.LocalMesh) -> None:
-    mesh.grant("office", Capability(mf.Action.OWN, "state.internal.consumers.double.>"))
+async def test_declarations_start_when_the_node_is_entered(mesh: LocalMesh) -> None:
+    mesh.grant("office", Capability(Action.OWN, "state.internal.consumers.double.>"))
     office = mesh.node("office")
     doubled = mf.route("office/sales/doubled", int, retention="30d")
     add_up(office)

@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 
 import meshfold as mf
+from meshfold.actors import Network, actor
 from meshfold.testing import SimulatedMesh
 
 pytestmark = pytest.mark.slow
@@ -58,9 +59,9 @@ async def test_every_kind_of_function_starts_with_a_fresh_context(simulated_mesh
         def thread(name: str) -> str:
             return probe("actor in a thread").plain(name)
 
-        net = mf.Network(graph, "actors")
-        net.add("inline", mf.actor(inline))
-        net.add("thread", mf.actor(thread), run="thread")
+        net = Network(graph, "actors")
+        net.add("inline", actor(inline))
+        net.add("thread", actor(thread), run="thread")
         net.connect("inline.out", "thread.name")
         net.start()
         graph.connect(JOBS, net.route("inline.name"))

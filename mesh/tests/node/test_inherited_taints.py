@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.actors import Actor, In, Out, Tick
+from meshfold.actors import Actor, In, Network, Out, Tick
 from meshfold.testing import SimulatedMesh
 
 pytestmark = pytest.mark.slow
@@ -112,7 +112,7 @@ async def test_a_parent_that_an_actor_names_passes_its_labels_to_a_latest_route(
 
     @office.pipeline("faces")
     def faces(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("first", WithFirst())
         net.start()
         graph.connect(STORED, net.route("first.frame"))

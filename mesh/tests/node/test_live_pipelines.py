@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.actors import Actor, In, Out, Tick, template
+from meshfold.actors import Actor, In, Network, Out, Tick, template
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.mesh import Consumer
 from meshfold.testing import SimulatedMesh
@@ -36,7 +36,7 @@ def totals(graph: mf.Graph) -> None:
 
 def with_actor(actor: Any, source: mf.Route[int] = SPEEDS) -> Callable[[mf.Graph], None]:
     def build(graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("model", actor, run="thread")
         net.start()
         graph.connect(source, net.route("model.speed"))
@@ -122,7 +122,7 @@ def test_the_error_of_a_function_reaches_the_caller_also_after_it_has_started_a_
 def test_only_a_pipeline_that_live_inputs_alone_drive_has_no_checkpoint() -> None:
     def with_timer(graph: mf.Graph) -> None:
         with_actor(Model)(graph)
-        net = mf.Network(graph, "timer")
+        net = Network(graph, "timer")
         net.add("clock", template("interval", every=1.0))
         net.start()
 

@@ -8,6 +8,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
+from meshfold.core import Action
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, TransportTimeout, WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log.disk.outbox import Outbox
@@ -43,7 +44,7 @@ async def add_workers(mesh: SimulatedMesh) -> None:
 
 
 def may_read(node: mf.Node, route: mf.Route[int]) -> bool:
-    return parts_of(node).trust.allows(mf.Action.PAYLOAD_OPEN, route)
+    return parts_of(node).trust.allows(Action.PAYLOAD_OPEN, route)
 
 
 async def test_one_replica_handles_each_event_and_the_outbox_of_a_killed_one_is_sent(

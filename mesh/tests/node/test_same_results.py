@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, get_args
 import pytest
 
 import meshfold as mf
-from meshfold.actors import Actor, In, Out, Tick
-from meshfold.core import FlowPolicy, LazyPayloadSource, event_labels
+from meshfold.actors import Actor, In, Network, Out, Tick
+from meshfold.core import FlowPolicy, LazyPayloadSource, ManualClock, event_labels
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_actors.actor import Run
@@ -190,7 +190,7 @@ class Total(Actor):
 
 
 def actors(routes: Routes, graph: mf.Graph) -> None:
-    net = mf.Network(graph, "net")
+    net = Network(graph, "net")
     for run in get_args(Run):
         net.add(run, Total, run=run)
     net.start()
@@ -208,7 +208,7 @@ class Negate(Actor):
 
 
 def lazy_payloads(routes: Routes, graph: mf.Graph) -> None:
-    net = mf.Network(graph, "net")
+    net = Network(graph, "net")
     net.add("negate", Negate, run="thread")
     net.start()
     graph.pipe(routes.left).filter(event_labels.contains("personal")).into(net.route("negate.value"))
@@ -308,7 +308,7 @@ Outputs = Mapping[str, Sequence[mf.Event[Any]]]
 def in_graph(case: Case) -> Outputs:
     routes = case.routes("standalone")
     outputs: dict[str, list[mf.Event[Any]]] = {name: [] for name in case.results}
-    clock = mf.ManualClock()
+    clock = ManualClock()
     with mf.Graph(clock=clock) as graph:
         case.build(routes, graph)
         for name, events in outputs.items():

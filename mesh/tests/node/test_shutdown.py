@@ -11,6 +11,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.owning import let_all_own
+from meshfold.actors import Network, actor
 from meshfold.connectors import Setup
 from meshfold.core.errors import ConfigError, TransportTimeout
 from meshfold.testing import SimulatedMesh
@@ -81,8 +82,8 @@ class Billing:
             await charge(event.value)
 
         def install(graph: mf.Graph) -> None:
-            net = mf.Network(graph, "charge")
-            net.add("card", mf.actor(charge_in_thread), run="thread")
+            net = Network(graph, "charge")
+            net.add("card", actor(charge_in_thread), run="thread")
             net.start()
             graph.connect(ORDERS, net.route("card.order"))
             graph.connect(net.route("card.out"), RESULTS)

@@ -9,6 +9,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.core.errors import MeshfoldError
+from meshfold.mesh import LocalMesh
 from meshfold.testing import SimulatedMesh
 
 pytestmark = pytest.mark.slow
@@ -67,7 +68,7 @@ async def test_the_error_of_a_reply_is_either_raised_or_logged_once(
 
 @pytest.mark.real_server("blocking calls in real threads")
 def test_a_script_is_warned_only_of_calls_that_did_not_succeed(
-    mesh: mf.LocalMesh, caplog: pytest.LogCaptureFixture
+    mesh: LocalMesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     with mesh.node("hub"):
         with mesh.node("edge") as edge:

@@ -7,13 +7,14 @@ import asyncio
 import pytest
 
 import meshfold as mf
+from meshfold.core import WriteBinding
 from meshfold.core.errors import GrantDenied, TransportTimeout
 from meshfold.core.writes import DeviceState
 from meshfold.testing import SimulatedMesh, simulate
 
 pytestmark = pytest.mark.slow
 
-SETPOINT = mf.WriteBinding.logical("kiln", "thermal", "setpoint", schema=mf.Schema.float())
+SETPOINT = WriteBinding.logical("kiln", "thermal", "setpoint", schema=mf.Schema.float())
 REQUEST = SETPOINT.request.at_site("plant")
 STATE = SETPOINT.state.at_site("plant")
 RULES = """

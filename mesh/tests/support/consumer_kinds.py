@@ -17,7 +17,7 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.owning import let_all_own
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS
-from meshfold.actors import Effects
+from meshfold.actors import Actor, Effects, In, Network, Out, Tick
 from meshfold.connectors import Setup
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway.plan import GatewayEnvironment
@@ -158,12 +158,12 @@ class Job:
             aggregate=lambda values: self._function(max(values)),
         )
 
-    def _actor(self) -> type[mf.Actor]:
+    def _actor(self) -> type[Actor]:
         function = self._function
         return type("Step", (_Step,), {"function": staticmethod(function)})
 
     def _network(self, graph: mf.Graph) -> None:
-        net = mf.Network(graph, "net")
+        net = Network(graph, "net")
         net.add("step", self._actor(), run="thread" if self.kind == "thread" else "inline")
         net.start()
         graph.connect(NUMBERS, net.route("step.value"))
@@ -251,9 +251,9 @@ class Job:
         return [letter for row in rows for letter in row["dead_letters"]]
 
 
-class _Step(mf.Actor):
-    value = mf.In(int)
-    out = mf.Out(int)
+class _Step(Actor):
+    value = In(int)
+    out = Out(int)
 
     @dataclass
     class State:
@@ -264,7 +264,7 @@ class _Step(mf.Actor):
         """Each job replaces it."""
         return value
 
-    def run(self, tick: mf.Tick[State]) -> None:
+    def run(self, tick: Tick[State]) -> None:
         tick.state.last = _counted(tick.state.last, tick[self.value])
         tick.done(out=self.function(tick.state.last))
 

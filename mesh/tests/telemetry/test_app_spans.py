@@ -11,6 +11,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
+from meshfold.mesh import LocalMesh
 from meshfold_mesh.telemetry import TelemetrySettings
 
 pytestmark = pytest.mark.slow
@@ -19,7 +20,7 @@ ORDERS = mf.route("shop/sales/orders", int, retention="1d")
 QUOTE = mf.call("office/sales/quote", int, int)
 
 
-async def place_an_order(mesh: mf.LocalMesh, tracer: trace.Tracer, settings: TelemetrySettings) -> list[str]:
+async def place_an_order(mesh: LocalMesh, tracer: trace.Tracer, settings: TelemetrySettings) -> list[str]:
     """Return the kinds of the spans that `office` has recorded in the trace of the request."""
     assert mesh.context is not None
     office = mf.Node("office", mesh.context, telemetry=settings)
@@ -46,7 +47,7 @@ async def place_an_order(mesh: mf.LocalMesh, tracer: trace.Tracer, settings: Tel
 
 @pytest.mark.parametrize("recorder", ["application", "node"])
 async def test_a_request_its_call_a_handler_and_its_retry_are_one_trace(
-    mesh: mf.LocalMesh, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, recorder: str
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, recorder: str
 ) -> None:
     request.getfixturevalue("simulated_mesh").allow_failures("the database is down")
     exporter = InMemorySpanExporter()

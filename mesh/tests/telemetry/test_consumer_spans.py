@@ -13,6 +13,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import meshfold as mf
+from meshfold.actors import Actor, In, Network, Out, Tick
 from meshfold.core import ManualClock
 from meshfold.testing import SimulatedMesh
 from meshfold_core.kernel.active_span import active_span
@@ -63,11 +64,11 @@ def parse(text: str) -> int:
     return int(text)
 
 
-class Parse(mf.Actor):
-    text = mf.In(str)
-    out = mf.Out(int)
+class Parse(Actor):
+    text = In(str)
+    out = Out(int)
 
-    def run(self, tick: mf.Tick[None]) -> None:
+    def run(self, tick: Tick[None]) -> None:
         tick.done(out=parse(tick[self.text]))
 
 
@@ -92,7 +93,7 @@ def consume(node: mf.Node, kind: str, cards: mf.Route[str] = CARDS) -> None:
         if kind == "map":
             graph.pipe(COPIES).map(parse).into(NUMBERS)
             return
-        net = mf.Network(graph, "cards")
+        net = Network(graph, "cards")
         net.add("parse", Parse, run="thread" if kind == "thread" else "inline")
         net.start()
         graph.connect(cards, net.route("parse.text"))
@@ -216,11 +217,11 @@ def test_spans_cover_the_time_of_a_function_and_name_a_failed_expression(
     assert [span.status.description for span in spans.named("map")] == ["stage_failed"]
 
 
-class Introspect(mf.Actor):
-    text = mf.In(str)
-    out = mf.Out(str)
+class Introspect(Actor):
+    text = In(str)
+    out = Out(str)
 
-    def run(self, tick: mf.Tick[None]) -> None:
+    def run(self, tick: Tick[None]) -> None:
         if tick[self.text] == SECRET:
             tick.fail(SECRET)
         else:
@@ -232,7 +233,7 @@ class Introspect(mf.Actor):
 def test_a_sampled_tick_runs_in_its_span(graph: tuple[mf.Graph, Recorder], spans: Spans, run: Any) -> None:
     own, _ = graph
     seen: list[str] = []
-    net = mf.Network(own, "cards")
+    net = Network(own, "cards")
     net.add("look", Introspect, run=run)
     net.start()
     own.observe(net.route("look.out"), lambda event: seen.append(event.value))

@@ -13,6 +13,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.guide_rules import close_with
+from meshfold.mesh import LocalMesh
 
 GUIDE = (Path(__file__).parents[3] / "docs/guide/alarms.md").read_text("utf-8")
 CONTROLLER, GATEWAY = re.findall(r"^```python3\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
@@ -33,7 +34,7 @@ def running(program: str, *arguments: str) -> Generator[None]:
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("owner", ["line-7", "shared"])
-def test_the_second_controller_continues_the_alarm(mesh: mf.LocalMesh, owner: str) -> None:
+def test_the_second_controller_continues_the_alarm(mesh: LocalMesh, owner: str) -> None:
     controller = CONTROLLER.replace("shared/", f"{owner}/")
     too_high = mf.route(f"{owner}/presses/too-high", bool, retention="forever")
     with mesh.node("hub"):

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import meshfold as mf
-from meshfold.actors import Effects, Var
+from meshfold.actors import Actor, Effects, In, Out, Tick, Var
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
@@ -94,17 +94,17 @@ class Scale(_Connector):
         pass
 
 
-class Add(mf.Actor):
+class Add(Actor):
     """Keeps a total for each kiln."""
 
-    weight = mf.In[Any](Var("T"))
-    total = mf.Out(dict[str, int])
+    weight = In[Any](Var("T"))
+    total = Out(dict[str, int])
 
     @dataclass
     class State:
         grams: dict[str, int] = field(default_factory=dict[str, int])
 
-    def run(self, tick: mf.Tick[State]) -> None:
+    def run(self, tick: Tick[State]) -> None:
         weight = tick[self.weight]
         grams = tick.state.grams[weight["kiln"]] = tick.state.grams.get(weight["kiln"], 0) + weight["grams"]
         tick.done(total={"number": weight["number"], "grams": grams})

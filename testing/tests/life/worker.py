@@ -11,8 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
-import meshfold as mf
-from meshfold.actors import Var
+from meshfold.actors import Actor, In, Network, Out, Tick, Var
 from meshfold.consensus import Lease
 from meshfold.core import Graph, Retry, key
 from meshfold.core.errors import MeshfoldError, Rejected
@@ -68,11 +67,11 @@ def _with_limit(result: Result, limit: Limit | None) -> Result:
     return replace(result, limit=0 if limit is None else limit.grams)
 
 
-class Balance(mf.Actor):
+class Balance(Actor):
     """Keeps a total for each kiln. It has changed its state by the time it fails."""
 
-    reading = mf.In[Any](Var("T"))
-    result = mf.Out(results_of(BALANCE).schema)
+    reading = In[Any](Var("T"))
+    result = Out(results_of(BALANCE).schema)
 
     @dataclass
     class State:
@@ -81,7 +80,7 @@ class Balance(mf.Actor):
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def run(self, tick: mf.Tick[State]) -> None:
+    def run(self, tick: Tick[State]) -> None:
         reading = tick[self.reading]
         grams = tick.state.grams[reading.kiln] = tick.state.grams.get(reading.kiln, 0) + reading.grams
         self._world.check(BALANCE, reading.number, reading)
@@ -145,7 +144,7 @@ class Worker:
         self._world.add_row(consumer, reading)
 
     def _balance(self, graph: Graph) -> None:
-        network = mf.Network(graph, BALANCE)
+        network = Network(graph, BALANCE)
         types = {"reading": self._readings.schema}
         network.add("add", Balance(self._world), run=self._release.actor_runs, types=types)
         network.start()

@@ -191,7 +191,9 @@ class LatestQuery(_Input):
 class HistoryQuery(LatestQuery):
     """Selects stored events."""
 
-    since: Annotated[str, Meta(description="`first`, or an event time as in RFC 3339.")] = "first"
+    since: Annotated[
+        str, Meta(description="`first`, an event time as in RFC 3339, or an age such as `1d`.")
+    ] = "first"
     until: _Time | UnsetType = UNSET
 
 

@@ -1,6 +1,6 @@
 """Parquet and Arrow files of events.
 
-Both formats have the columns of `table_of` and the event id, but only the Arrow file can be read back. It has
+Both formats have the columns of `table_of`, but only the Arrow file can be read back. It has
 two extra columns, with the address and the whole event in the first row of each event. Its schema metadata
 holds the route, and its final, empty batch holds the gaps.
 """
@@ -56,22 +56,16 @@ _GAP_LIST: Final = VersionedCodec(
 )
 
 
-def _table_with_ids(layout: Layout, events: Sequence[Event[Any]]) -> Any:
-    counts = zip(events, row_counts(layout, events), strict=True)
-    ids = pa.array([event.id for event, count in counts for _ in range(count)], pa.string())
-    return table_of(layout, events).append_column(layout.id, ids)
-
-
 class ParquetFile:
     """One row group for each `write`. Implements `RowFile`."""
 
     def __init__(self, file: IO[bytes], layout: Layout) -> None:
         self._layout = layout
-        self._writer = pq.ParquetWriter(file, _table_with_ids(layout, []).schema, compression="zstd")
+        self._writer = pq.ParquetWriter(file, table_of(layout, []).schema, compression="zstd")
 
     def write(self, events: Sequence[Event[Any]]) -> None:
         """Add events."""
-        self._writer.write_table(_table_with_ids(self._layout, events))
+        self._writer.write_table(table_of(self._layout, events))
 
     def finish(self, gaps: Sequence[Gap]) -> None:
         """Write the end of the file."""
@@ -97,7 +91,7 @@ class ArrowFile:
         for event, count in zip(events, row_counts(self._layout, events), strict=True):
             addresses += [event.route.address, *[None] * (count - 1)]
             packed += [pack_events([event]), *[None] * (count - 1)]
-        table = _table_with_ids(self._layout, events)
+        table = table_of(self._layout, events)
         table = table.append_column(self._layout.free_name("_route"), pa.array(addresses, pa.string()))
         return table.append_column(self._layout.free_name("_event"), pa.array(packed, pa.large_binary()))
 

@@ -15,9 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar, overload
 
 from meshfold_core.durations import EventDuration, event_ns
+from meshfold_core.extras import require_extra
+from meshfold_core.guesses import explain_guesses
 from meshfold_core.history.backtest import run_backtest
 from meshfold_core.history.differences import ResultDifference, differences_of
 from meshfold_core.history.gap import Gap
@@ -39,11 +41,19 @@ U = TypeVar("U")
 WRITTEN_MAX: Final = 65_536
 
 
+@explain_guesses(
+    {
+        **dict.fromkeys(("to_df", "to_dataframe", "to_frame", "df", "head"), "use `to_pandas()`"),
+        **dict.fromkeys(("to_csv", "to_parquet"), "use `save(path)`"),
+        "to_polars": "use `polars.DataFrame(history)`",
+        "events": "iterate over the history itself",
+    }
+)
 class History(Generic[T]):
     """The past events of a route, in timestamp order. Returned by `Node.history` and `History.load`.
 
-    Libraries that accept Arrow data accept it directly: `polars.DataFrame(history)`,
-    `pyarrow.table(history)`.
+    `to_pandas` converts it to a dataframe. Libraries that accept Arrow data accept it directly:
+    `polars.DataFrame(history)`, `pyarrow.table(history)`.
 
     >>> events = [graph.publish(celsius, value, time=time) for time, value in ((2, 21.0), (1, 20.0))]
     >>> History(celsius, events).values
@@ -95,14 +105,15 @@ class History(Generic[T]):
         return list(self._arrived)
 
     def to_arrow(self) -> Any:
-        """Return a `pyarrow.Table` with the columns `time`, `device` and `key`, and one for each field.
+        """Return a `pyarrow.Table` with the columns `time`, `device`, `key`, one for each field, and `id`.
 
         A value that is not a record goes in the column `value`. Dates and times get their Arrow types, and a
         time without a zone is treated as UTC. Decimals are rounded to 18 places. A field that can hold
         several types becomes a JSON string. If a record has its own `time` field, the event's timestamp goes
         in `event_time`. The results of windows also have the columns `provisional`, `window_start` and
         `window_end`. All derived events have `state_partial`, which is true for those that are tainted as
-        incomplete. A tensor becomes nested lists, in which a complex number is a pair.
+        incomplete. A tensor becomes nested lists, in which a complex number is a pair. `meshfold why` takes
+        the `id`.
 
         :raises SchemaMismatch: if pyarrow is not installed
         :raises DecodeError: if a value does not fit its column,
@@ -111,6 +122,23 @@ class History(Generic[T]):
         from meshfold_core.history.table import table_of
 
         return table_of(Layout(self.route.schema, sample_of(self._events)), self._events)
+
+    def to_pandas(self) -> Any:
+        """Return a `pandas.DataFrame` with the columns of `to_arrow`. Times are timestamps in UTC.
+
+        An integer column that has nulls gets the type `Int64`, so it loses no digits.
+
+        :raises ConfigError: if pandas or pyarrow is not installed
+        :raises DecodeError: as `to_arrow`
+        """
+        require_extra("to_pandas", "pandas", "pandas", "pyarrow")
+        from meshfold_core.history.table import frame_of
+
+        return frame_of(self.to_arrow())
+
+    def __array__(self, *args: object, **options: object) -> NoReturn:
+        # `pandas.DataFrame(history)` would otherwise make one column of events.
+        raise TypeError("a History is not an array: use history.to_pandas(), or history.values")
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         return self.to_arrow().__arrow_c_stream__(requested_schema)

@@ -107,7 +107,7 @@ class Layout:
         self.state_partial = self.free_name("state_partial") if is_result else None
         #: the next ones, by their names in `BOUNDS`. Empty if the events are not the results of windows
         self.bounds = self.bound_names() if sample is not None and has_window(sample) else {}
-        #: the last column of a file
+        #: the last column
         self.id = self.free_name("id")
 
     def free_name(self, name: str) -> str:

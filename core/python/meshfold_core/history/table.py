@@ -27,7 +27,7 @@ try:
 except ImportError:
     raise missing("pyarrow", "a table of events") from None
 
-__all__ = ("row_counts", "table_of")
+__all__ = ("frame_of", "row_counts", "table_of")
 
 #: What is nested deeper becomes JSON text. So does the rest of a type that contains itself.
 DEPTH_MAX: Final = 6
@@ -155,7 +155,17 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
         columns[layout.state_partial] = pa.array(list(map(is_partial, of_rows)), pa.bool_())
     for bound, name in layout.bounds.items():
         columns[name] = pa.array([bounds_of(event).get(bound) for event in of_rows], _TIME)
+    columns[layout.id] = pa.array([event.id for event in of_rows], pa.string())
     return pa.table(columns)
+
+
+def frame_of(table: Any) -> Any:
+    """Return a table as a `pandas.DataFrame`, in which integers stay integers beside nulls."""
+    frame = table.to_pandas(integer_object_nulls=True)
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        if column.null_count and pa.types.is_integer(column.type):
+            frame[name] = frame[name].astype("UInt64" if pa.types.is_uint64(column.type) else "Int64")
+    return frame
 
 
 def _plain_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any]:

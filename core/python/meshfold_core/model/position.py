@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from meshfold_core.durations import TimeBound, bound_ns
+from meshfold_core.durations import TimeBound, age_ns, bound_ns
 from meshfold_core.errors import WiringError
 from meshfold_core.model.clocks import SystemClock
 
@@ -27,7 +27,7 @@ _NOTATIONS: Final[dict[PositionKind, str]] = {
     "last": '"last"',
     "now": '"now"',
     "seq": 'a sequence number such as "seq:42"',
-    "time": 'an event time with a time zone, such as "2026-03-02T08:00Z"',
+    "time": 'an event time with a time zone, such as "2026-03-02T08:00Z", or "2h" for two hours ago',
 }
 
 
@@ -37,6 +37,8 @@ class ParsedPosition(NamedTuple):
     kind: PositionKind
     #: the sequence number, the event time in ns, or for `now` the wall clock in ns when it was parsed
     value: int = 0
+    #: if the event time was written as an age, and so is another one each time that it is parsed
+    age_ns: int | None = None
 
     @property
     def event_time_ns(self) -> int | None:
@@ -88,6 +90,6 @@ def _parse(position: Position) -> ParsedPosition | None:
     if isinstance(position, str) and (match := _SEQ.fullmatch(position)):
         return ParsedPosition("seq", int(match[1]))
     try:
-        return ParsedPosition("time", bound_ns(position, "since"))
+        return ParsedPosition("time", bound_ns(position, "since"), age_ns(position))
     except WiringError:
         return None

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from meshfold_core.concurrency.tasks import uninterrupted
-from meshfold_core.durations import TimeBound, bound_ns
+from meshfold_core.durations import TimeBound, age_ns, bound_ns
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.logs import get_logger
+from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.position import Position, parse_position
@@ -22,8 +23,9 @@ if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
     from meshfold_core.history.history import History
     from meshfold_mesh.log.history.selection import Selection
+    from meshfold_mesh.node.node import Node
 
-__all__ = ("Exported", "export_history", "read_history", "read_latest", "selection_of")
+__all__ = ("Exported", "export_history", "read_history", "read_latest", "route_of", "selection_of")
 
 T = TypeVar("T")
 
@@ -43,6 +45,15 @@ class Exported:
     events: int
     #: as in `History`
     gaps: tuple[Gap, ...]
+
+
+async def route_of(node: Node, r: Route[Any] | str) -> Route[Any]:
+    """Return a route, or for an address the durable route as the mesh has it."""
+    if not isinstance(r, str):
+        return r
+    from meshfold_mesh.route_lookup.routes import stored_route
+
+    return await stored_route(node, Address.parse(r))
 
 
 async def read_latest(
@@ -66,11 +77,15 @@ async def read_history(
     lifecycle: NodeLifecycle,
     route: Route[T],
     selection: Selection,
+    bounds: tuple[TimeBound | None, TimeBound | None],
     cursor: str | None,
     limit: int | None,
     timeout_s: float,
 ) -> History[T]:
-    """Collect the events of a time span, or one page of them, in memory. See `Node.history`."""
+    """Collect the events of a time span, or one page of them, in memory. See `Node.history`.
+
+    :param bounds: `since` and `until` as they were written
+    """
     from meshfold_core.history.history import History
     from meshfold_mesh.log.history.cursor import Cursor
     from meshfold_mesh.log.history.reader import HistoryReader
@@ -88,13 +103,15 @@ async def read_history(
                 item=route.text,
             )
 
-    progress = Cursor() if cursor is None else Cursor.decode(cursor, route, selection)
+    # An age is another time for each page, but the same query.
+    ages = zip(("since", "until"), map(age_ns, bounds), strict=True)
+    written: dict[str, Any] = {name: -age for name, age in ages if age is not None}
+    query = selection._replace(**written)
+    progress = Cursor() if cursor is None else Cursor.decode(cursor, route, query)
     scanner = await lifecycle.running().store.routes.value_scanner(route, timeout_s)
     gaps = await HistoryReader(scanner, selection, progress, limit).run(take)
     if gaps is None:
-        return History(
-            route, events, cursor=progress.encode(route, selection), payloads=lifecycle.graph.payloads
-        )
+        return History(route, events, cursor=progress.encode(route, query), payloads=lifecycle.graph.payloads)
     losses = [gap for gap in gaps if gap.reason != "not_measured"]
     # The HTTP API reads pages, and its clients must not fill the log.
     if losses and limit is None:

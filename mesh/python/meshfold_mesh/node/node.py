@@ -21,7 +21,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
+
+from typing_extensions import TypeVar
 
 from meshfold_consensus import LEASE_S, Fence, Token
 from meshfold_core.concurrency.blocking import reject_in_loop
@@ -59,6 +61,7 @@ from meshfold_mesh.node.history import (
     export_history,
     read_history,
     read_latest,
+    route_of,
     selection_of,
 )
 from meshfold_mesh.node.lifecycle import NodeLifecycle
@@ -104,6 +107,8 @@ if TYPE_CHECKING:
 __all__ = ("Node",)
 
 T = TypeVar("T")
+#: The values of a route that can also be given by its address.
+Stored = TypeVar("Stored", default=Any)
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 
@@ -1203,7 +1208,7 @@ class Node:
 
     def history(
         self,
-        r: Route[T],
+        r: Route[Stored] | str,
         *,
         since: Position | None = None,
         until: TimeBound | None = None,
@@ -1212,7 +1217,7 @@ class Node:
         limit: int | None = None,
         cursor: str | None = None,
         timeout: Duration = "2m",
-    ) -> Reply[History[T]]:
+    ) -> Reply[History[Stored]]:
         """Return the stored events of a durable route whose event times are in the range [`since`, `until`).
 
         An index limits the query to the parts of the store that can match, including those that a producer
@@ -1226,9 +1231,11 @@ class Node:
         Each result of a window appears once, also across pages: as its final event, or else as its last
         provisional update. Pages have the provisional results after all other events.
 
+        :param r: a route, or an address such as `"{depot}/taxi/fares"`. The schema is then the one that the
+            mesh has, and a record is a `dict`
         :param since, until: an event time, which is a `datetime` with a time zone, a `date` (midnight UTC),
-            either as ISO 8601 text, or nanoseconds since the Unix epoch. `since` can also be `"first"`, but
-            no other position
+            either as ISO 8601 text, nanoseconds since the Unix epoch, or an age such as `"1d"`. `since` can
+            also be `"first"`, but no other position
         :param device, key: select only the events with this device, and with this key
         :param limit: the maximum number of events in a page. A page also ends at about 32 MiB of values
         :param cursor: from the previous page of the same query. It does not expire, and works on any node
@@ -1237,19 +1244,32 @@ class Node:
             if `until` is before it, if `limit` is not positive, or if the cursor belongs to another query
         :raises GrantDenied: if this node has no permission to read the route, or if all events in the range
             were stored before it received that permission
+        :raises ConfigError: if the mesh has no durable route with that address
         :raises SchemaMismatch, DecodeError: if no event in the range matches the schema
         :raises TooLarge: without `limit`, if the range has more than two million events. With it, if the
             query covers more than about 20,000 runs of producers. Also for a million provisional results
         :raises TransportTimeout, NoQuorum: if the broker or the voters do not respond
         """
         selection = selection_of(since, until, key, device)
-        route = check_route(r)
+        given = r if isinstance(r, str) else check_route(r)
         timeout_s = positive_ns(timeout, "timeout") / 1e9
-        return self._reply(read_history(self._lifecycle, route, selection, cursor, limit, timeout_s))
+
+        async def read() -> History[Stored]:
+            route = await route_of(self, given)
+            return await read_history(
+                self._lifecycle, route, selection, (since, until), cursor, limit, timeout_s
+            )
+
+        return self._reply(read())
 
     def latest(
-        self, r: Route[T], *, device: str | None = None, key: str | None = None, timeout: Duration = "2m"
-    ) -> Reply[dict[FullKey, Event[T]]]:
+        self,
+        r: Route[Stored] | str,
+        *,
+        device: str | None = None,
+        key: str | None = None,
+        timeout: Duration = "2m",
+    ) -> Reply[dict[FullKey, Event[Stored]]]:
         """Return the most recently published event of each device and key of a durable route, from the store.
 
         No producer has to run. A key is missing if its events do not match the schema. Unless the route has
@@ -1260,15 +1280,22 @@ class Node:
         Among the results of windows, it returns the last update of the newest window, which can be
         provisional. The correction of an earlier window does not replace it.
 
+        :param r: a route or an address, as for `history`
         :param device, key: select only the events with this device, and with this key
         :param timeout: how long to wait for each batch of events
         :raises WiringError: if the route has neither `retention` nor `latest=True`
         :raises TooLarge: if the route has more than a million keys
-        :raises GrantDenied, SchemaMismatch, DecodeError, TransportTimeout, NoQuorum: as for `history`
+        :raises ConfigError, GrantDenied, SchemaMismatch, DecodeError, TransportTimeout, NoQuorum: as for
+            `history`
         """
         selection = selection_of(None, None, key, device)
+        given = r if isinstance(r, str) else check_route(r)
         timeout_s = positive_ns(timeout, "timeout") / 1e9
-        return self._reply(read_latest(self._lifecycle, check_route(r), selection, timeout_s))
+
+        async def read() -> dict[FullKey, Event[Stored]]:
+            return await read_latest(self._lifecycle, await route_of(self, given), selection, timeout_s)
+
+        return self._reply(read())
 
     def export(
         self,

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
-from meshfold_core.durations import text_ns
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.position import ParsedPosition, PositionKind, parse_position
 
@@ -13,12 +11,11 @@ __all__ = ("position_option",)
 
 
 def position_option(text: str, kinds: Sequence[PositionKind], option: str) -> ParsedPosition:
-    """Return a position. On the command line, an event time can also be written as an age, such as `2h`.
+    """Return a position.
 
     :raises ConfigError: if it is not a position of one of these kinds
     """
-    age_ns = text_ns(text)
     try:
-        return parse_position(text if age_ns is None else time.time_ns() - age_ns, kinds, option)
+        return parse_position(text, kinds, option)
     except WiringError as error:
-        raise ConfigError(error.what, fix=f"{error.fix}, or 2h for two hours ago", item=option) from None
+        raise ConfigError(error.what, fix=error.fix, item=option) from None

@@ -107,7 +107,7 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
         raise GrantDenied(f"{context.principal.name} may only read events since {time_text(since)}", fix=fix)
     page = await context.node.history(
         route,
-        since=since,
+        since=query.since if since == bounds[0] else since,
         until=until,
         device=or_none(query.device),
         key=or_none(query.key),

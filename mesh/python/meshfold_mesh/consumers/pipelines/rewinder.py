@@ -223,7 +223,7 @@ class Rewinder:
         if (outdated_ns := self._inputs.superseded.apply()) < NEVER:
             since_ns = min(since_ns, outdated_ns - lookahead_ns(state.graph))
         if command.is_downstream:
-            since_ns = max(since_ns, self._start_ns or 0)
+            since_ns = max(since_ns, self._start_ns)
         time_ns = self._recomputable(command, since_ns)
         # Skipped results are recomputed. The dead letter of an event is removed when the event is replayed.
         state.dead.cancel_redrives()
@@ -234,10 +234,12 @@ class Rewinder:
         state.kept.begin(state.graph, max(0, since_ns), rewind, command.expired_ns)
 
     @property
-    def _start_ns(self) -> int | None:
-        """The event time that `since` names, or 0 for the first event. None if it names neither."""
+    def _start_ns(self) -> int:
+        """The event time that `since` names, or 0. An age named an earlier time at the first start."""
         start = self._state.spec.start
-        return 0 if start is None or start.position.kind == "first" else start.position.event_time_ns
+        if start is None or start.position.age_ns is not None:
+            return 0
+        return start.position.event_time_ns or 0
 
     def end_if_replayed(self) -> None:
         """End the rewind or the backfill of this run if nothing is left to replay."""

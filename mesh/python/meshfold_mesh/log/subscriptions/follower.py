@@ -69,9 +69,13 @@ class Follower(Generic[T]):
         route = self._route
         time_ns = start.event_time_ns
         offset, time_ns = (
-            (await self._start(start), time_ns) if cursor is None else self._resume(cursor, time_ns)
+            (await self._start(start), time_ns) if cursor is None else self._resume(cursor, start)
         )
-        yield StreamBatch([], encode_cursor(route, offset, time_ns), 0, False)
+
+        def next_cursor() -> str:
+            return encode_cursor(route, offset, None if time_ns is None else _as_written(start))
+
+        yield StreamBatch([], next_cursor(), 0, False)
         missed = 0
         was_caught_up = False
         async with self._log.follow([route], offset, own=self._is_shared) as reader:
@@ -91,16 +95,14 @@ class Follower(Generic[T]):
                         time_ns = None
                 if events or offset.missed > missed or (reader.caught_up and not was_caught_up):
                     was_caught_up = reader.caught_up
-                    yield StreamBatch(
-                        events, encode_cursor(route, offset, time_ns), offset.missed - missed, was_caught_up
-                    )
+                    yield StreamBatch(events, next_cursor(), offset.missed - missed, was_caught_up)
                     missed = offset.missed
 
-    def _resume(self, cursor: str, time_ns: int | None) -> tuple[ReaderOffset, int | None]:
+    def _resume(self, cursor: str, start: ParsedPosition) -> tuple[ReaderOffset, int | None]:
         """Return the offset of a cursor, and the event time if its reader was still skipping events."""
         with contextlib.suppress(WiringError):
             return decode_cursor(self._route, cursor), None
-        return decode_cursor(self._route, cursor, time_ns), time_ns
+        return decode_cursor(self._route, cursor, _as_written(start)), start.event_time_ns
 
     async def _start(self, start: ParsedPosition) -> ReaderOffset:
         if self._is_shared and start.kind == "now":
@@ -119,6 +121,10 @@ class Follower(Generic[T]):
                 await self._log.state(self._route)
                 return True
         return False
+
+
+def _as_written(start: ParsedPosition) -> int | None:
+    return start.event_time_ns if start.age_ns is None else -start.age_ns
 
 
 async def valid_events(log: DurableLog, intake: Intake, batch: Batch) -> list[Event[Any]]:
