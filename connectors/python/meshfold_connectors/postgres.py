@@ -5,8 +5,9 @@ Rows and the sink's offset are written in one transaction, which gives exactly-o
 
 from __future__ import annotations
 
+import contextlib
 import random
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from urllib.parse import unquote
@@ -46,7 +47,7 @@ _TRANSIENT_ERRORS: Final = ("08", "40", "57")
 _VALUE_ERRORS: Final = ("23505", "22P05")
 #: The number of rows of a failed batch that are tried individually. Each retry takes another sample.
 TRIAL_ROWS: Final = 32
-#: The rows that one transaction examines for superseded results.
+#: The rows that one statement examines for superseded results.
 DELETE_ROWS: Final = 50_000
 #: The server ends a transaction of a sink that has stopped responding, because it holds a lock.
 IDLE_TIMEOUT: Final = "15s"
@@ -66,8 +67,9 @@ class Postgres:
 
     With the first result of a window, the sink adds the columns `result_id` and `provisional`. Each result
     has one row: an update replaces the provisional row atomically, and only a rewind replaces a final row.
-    The sink deletes the rows of the results that a rewind has superseded. With the first event that
-    is tainted `STATE_PARTIAL`, it adds the boolean column `state_partial`.
+    When a rewind has ended, the sink deletes the superseded rows and inserts the recomputed ones in one
+    transaction. With the first event that is tainted `STATE_PARTIAL`, it adds the boolean column
+    `state_partial`.
 
     The first result of a window also adds the columns `window_start` and `window_end`. If the sink cannot add
     them, it writes the rows without them, and `meshfold status` shows a warning with the statement to run. It
@@ -121,6 +123,9 @@ class Postgres:
         self._refill = refill
         self.provisional = provisional
         self._connection: Any = None
+        #: the transaction that `begin` has opened, and the rows that it has deleted
+        self._transaction: Any = None
+        self._deleted_rows = 0
         #: whether the table has accepted a trial row since the last write
         self._has_passed_trial = False
         #: the time and the id of the row that was written last
@@ -165,10 +170,34 @@ class Postgres:
     async def _use_columns(self, columns: dict[str, str], *, with_results: bool) -> None:
         if with_results:
             columns = columns | dict(zip(self._result_columns, ("bigint", FLAG_COLUMN), strict=True))
-        await self._definition.migrate(self._connection, columns, self._row_key)
+        await self._migrate(columns)
         self._columns = columns
         self._has_results = with_results
         self._insert = self._statement(columns)
+
+    async def _migrate(self, columns: dict[str, str], rows: Sequence[dict[str, Any]] = ()) -> bool:
+        """See `Table.migrate`. Its locks would block all readers until the end of an open transaction."""
+        if self._transaction is None:
+            return await self._definition.migrate(self._connection, columns, self._row_key, rows)
+        async with self._rolled_back():
+            if not await self._definition.migrate(self._connection, columns, self._row_key, rows):
+                return False
+        await self._transaction.rollback()
+        with contextlib.suppress(ConfigError):
+            await self._definition.migrate(self._connection, columns, self._row_key, rows)
+        raise ConnectionResetError(f"the recomputed results have changed the columns of {self._table}")
+
+    @contextlib.asynccontextmanager
+    async def _rolled_back(self) -> AsyncGenerator[None]:
+        trial = self._connection.transaction()
+        await trial.start()
+        try:
+            yield
+        except Exception:
+            await trial.rollback()
+            raise
+        # After a cancellation, the server may not respond.
+        await trial.rollback()
 
     async def _use_bound_columns(self) -> None:
         """Add the columns once for each connection. A table that cannot get them still gets its rows."""
@@ -206,19 +235,20 @@ class Postgres:
     async def _trial_insert(self, document: str) -> Exception | None:
         """Insert a JSON array of rows, and roll back. Return the database's objection, if any."""
         names = ", ".join(map(quoted, self._columns))
-        failure = None
-        await self._connection.execute("BEGIN; SET CONSTRAINTS ALL IMMEDIATE")
         try:
-            await self._connection.execute(
-                f"INSERT INTO {self._table} ({names})"
-                f" SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $1::json)"
-                f" ON CONFLICT ({self._row_key}) DO NOTHING",
-                document,
-            )
+            async with self._rolled_back():
+                await self._connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
+                await self._connection.execute(
+                    f"INSERT INTO {self._table} ({names})"
+                    f" SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $1::json)"
+                    f" ON CONFLICT ({self._row_key}) DO NOTHING",
+                    document,
+                )
         except asyncpg.PostgresError as error:
-            failure = error
-        await self._connection.execute("ROLLBACK")
-        return failure
+            if str(getattr(error, "sqlstate", "")).startswith(_TRANSIENT_ERRORS):
+                raise
+            return error
+        return None
 
     def _table_error(self, error: Any) -> ConfigError:
         fixes = {
@@ -310,7 +340,9 @@ class Postgres:
             if has_results:
                 self._last_row = await self._write_results(last_updates(events), offset)
             else:
-                self._last_row = await self._write_rows(events, offset, self._last_row)
+                # A savepoint lets an open transaction outlast a rejected row.
+                async with self._connection.transaction() if self._transaction else contextlib.nullcontext():
+                    self._last_row = await self._write_rows(events, offset, self._last_row)
         except asyncpg.PostgresError as error:
             state = str(getattr(error, "sqlstate", ""))
             if state.startswith(_TRANSIENT_ERRORS):
@@ -318,10 +350,36 @@ class Postgres:
             if not state.startswith(_ROW_ERRORS):
                 raise self._table_error(error) from None
             rows = self._rows_of(events)
-            if await self._definition.migrate(self._connection, self._columns, self._row_key, rows):
+            if await self._migrate(self._columns, rows):
                 return await self.write(events, offset)
             raise await self._classify(error, rows) from None
         self._has_passed_trial = False
+
+    async def begin(self) -> None:
+        """See `ReplacesEvents.begin`."""
+        self._transaction = self._connection.transaction(isolation="read_committed")
+        self._deleted_rows = 0
+        await self._transaction.start()
+        # At the commit, an error could not be traced to its row.
+        await self._connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        await self._lock()
+
+    async def has_deleted(self) -> bool:
+        """See `ReplacesEvents.has_deleted`."""
+        await self._connection.execute("SELECT 1")
+        return self._deleted_rows > 0
+
+    async def commit(self) -> None:
+        """See `ReplacesEvents.commit`."""
+        await self._transaction.commit()
+        self._transaction = None
+
+    async def _lock(self) -> None:
+        """Exclude a node that has lost its lease until the transaction ends, but no sink of another route."""
+        await self._connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}'")
+        await self._connection.execute(
+            "SELECT pg_advisory_xact_lock(hashtext($1), hashtext($2))", self._table, self._owner[2]
+        )
 
     async def delete(self, id_pattern: str, since_ns: int, device: str | None) -> int | None:
         """See `DeletesEvents.delete`."""
@@ -335,7 +393,7 @@ class Postgres:
                     f" ORDER BY {time} OFFSET {DELETE_ROWS} LIMIT 1",
                     since,
                 )
-                await connection.execute(
+                status: str = await connection.execute(
                     f"DELETE FROM {self._table} WHERE {time} BETWEEN $1 AND $2 AND {quoted(self._id)} ~ $3"
                     f" AND ($4::text IS NULL OR strpos({quoted(self._layout.device)} || '/', $4 || '/') = 1)",
                     since,
@@ -347,6 +405,7 @@ class Postgres:
         except asyncpg.InsufficientPrivilegeError as error:
             raise self._table_error(error) from None
         self._last_row = last_row
+        self._deleted_rows += int(status.removeprefix("DELETE "))
         return None if until is None else ((until - _EPOCH) // timedelta(microseconds=1) + 1) * 1000
 
     async def _replace_last_row(self) -> _RowKey | None:
@@ -372,9 +431,7 @@ class Postgres:
             quoted, (self._layout.time, self._layout.device, *self._result_columns)
         )
         async with connection.transaction():
-            # A node that has lost its lease may still write.
-            await connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}'")
-            await connection.execute("SELECT pg_advisory_xact_lock(hashtext($1))", self._table)
+            await self._lock()
             stored = await connection.fetch(
                 f"SELECT {self._row_key}, {device}, {result_id}, {provisional} FROM {self._table}"
                 f" WHERE {time} = ANY($1) AND {result_id} = ANY($2)",
@@ -448,6 +505,7 @@ class Postgres:
         if self._connection is not None:
             self._connection.terminate()
         self._connection = None
+        self._transaction = None
 
 
 def _time_of(time_ns: int) -> datetime:

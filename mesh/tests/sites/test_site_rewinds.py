@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import re
+import contextlib
 import shutil
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -15,8 +15,10 @@ import meshfold as mf
 from mesh.tests.consumers.test_chain_rewinds import START, app
 from mesh.tests.log.test_retirements import store_report
 from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.transactional_table import TransactionalTable
 from meshfold.core.errors import GrantDenied, TooLarge
 from meshfold.testing import SimulatedMesh
+from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, STATEMENT_SEQ, EntryHeader
 from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
@@ -173,6 +175,35 @@ async def test_no_result_overtakes_the_rewind_after_an_outage(
         await wait_for_values(centre, office, ship.copy, AFTER, 200)
 
 
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("case", ["newest_first", "outage", "connected"])
+async def test_a_table_at_the_centre_changes_when_all_results_have_crossed(
+    simulated_mesh: SimulatedMesh, case: str
+) -> None:
+    centre = simulated_mesh
+    ship = await Ship.start(centre)
+    await ship.link(centre, 'newest_first = ["edge/>"]' * (case == "newest_first"))
+    office = await centre.start("office")
+    table = TransactionalTable()
+    office.sink("table", table, of=MINUTES.at_site("*"))
+    await table.wait_for(centre, sorted(BEFORE))
+    table.versions = [sorted(BEFORE)]
+    with contextlib.nullcontext() if case == "connected" else centre.disconnect("relay"):
+        # The link has to notice the outage, or it sends its bundles in order.
+        await centre.advance(40 if case == "newest_first" else 0)
+        slow = centre.bandwidth("relay", 500)
+        await ship.rewind()
+        # The result that this closes can overtake those of the rewind.
+        edge = ship.mesh.node("edge")
+        assert edge is not None
+        await edge.publish(LITRES, 0, time=START + timedelta(hours=4), until="broker")
+        await centre.advance(3)
+    # The sink must not rely on the link being faster than itself.
+    with slow, centre.delay("link-1", "800ms"):
+        await table.wait_for(centre, [0, *sorted(AFTER)], 200)
+    assert all(version[-len(AFTER) :] == sorted(AFTER) for version in table.versions[1:])
+
+
 async def test_a_rewind_outlasts_the_loss_of_both_stores_and_of_a_journal(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -231,7 +262,7 @@ async def signed(node: mf.Node | None, route: mf.Route[int], statement: RouteSta
             schema_id=PROGRESS_SCHEMA,
             first_seq=STATEMENT_SEQ,
             count=0,
-            meta=EntryHeader().wrap(ROUTE_STATEMENT.encode(statement)),
+            meta=EntryHeader().wrap(ROUTE_STATEMENT.encode(statement, NEWEST_LEVEL)),
             payload=b"",
             hlc=parts.me.clock.stamp(),
             policy_epoch=0,
@@ -257,29 +288,6 @@ async def erasing(office: mf.Node, route: mf.Route[int]) -> RouteStatement:
     return RouteStatement(dict.fromkeys(states, Supersession(superseded_ns=ALL_TIMES)))
 
 
-class Table:
-    """A sink that deletes superseded results."""
-
-    def __init__(self) -> None:
-        self.rows: list[mf.Event[int]] = []
-
-    async def open(self, setup: object) -> None:
-        return
-
-    async def write(self, events: Sequence[mf.Event[int]], offset: bytes) -> None:
-        self.rows += events
-
-    async def delete(self, id_pattern: str, since_ns: int, device: str | None) -> None:
-        self.rows = [
-            row
-            for row in self.rows
-            if not (re.match(id_pattern, row.id) and row.time >= since_ns and device in (None, row.device))
-        ]
-
-    async def close(self) -> None:
-        return
-
-
 async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
     ship = await Ship.start(centre)
@@ -287,7 +295,7 @@ async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: S
     for site in (ship, other):
         await site.link(centre)
     office = await centre.start("office")
-    table = Table()
+    table = TransactionalTable()
     office.sink("table", table, of=MINUTES.at_site("*"))
     for site in (ship, other):
         await site.rewind()
@@ -300,7 +308,7 @@ async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: S
     # The producer, alone and together with the link nodes of both sites.
     edge = ship.mesh.node("edge")
     assert edge is not None
-    await store_report(edge, MINUTES, STATEMENT_SEQ, ROUTE_STATEMENT.encode(statement))
+    await store_report(edge, MINUTES, STATEMENT_SEQ, ROUTE_STATEMENT.encode(statement, NEWEST_LEVEL))
     forged = await signed(edge, MINUTES, statement)
     assert await vouched(ship, forged) == b""
     assert await refusal(await vouched(ship, forged, as_voter=False), forged) == "role"

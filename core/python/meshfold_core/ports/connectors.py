@@ -18,6 +18,7 @@ __all__ = (
     "DeletesEvents",
     "Reading",
     "Readings",
+    "ReplacesEvents",
     "Secret",
     "Setup",
     "Sink",
@@ -275,7 +276,8 @@ class Sink(Protocol):
 class DeletesEvents(Protocol):
     """A `Sink` that also has this method deletes the results that a rewind has superseded.
 
-    Other sinks get the recomputed results in addition to the earlier ones.
+    It is called when the rewind has ended, and the sink gets the recomputed results only after that. Other
+    sinks get the recomputed results in addition to the earlier ones.
 
     >>> from meshfold.connectors import DeletesEvents, Postgres
     >>> isinstance(Postgres("postgresql://plant@db.local/plant", table="means"), DeletesEvents)
@@ -293,4 +295,27 @@ class DeletesEvents(Protocol):
         :param device: for a route with placeholders, their `Event.device` or its leading names. It must be
             compared, because another site could name the ids of any events
         """
+        ...
+
+
+@runtime_checkable
+class ReplacesEvents(DeletesEvents, Protocol):
+    """A sink that deletes superseded results and writes the recomputed ones in one transaction.
+
+    After any error other than `Rejected`, the node closes the sink, which must roll the transaction back.
+    """
+
+    async def begin(self) -> None:
+        """Begin the transaction. Until `commit`, no effect of `delete` or `write` is visible or durable."""
+        ...
+
+    async def has_deleted(self) -> bool:
+        """Return whether the transaction has deleted anything.
+
+        The node also calls it every few seconds in which it has nothing to write, to keep it open.
+        """
+        ...
+
+    async def commit(self) -> None:
+        """End the transaction, and return once the external system has stored it durably."""
         ...

@@ -63,7 +63,7 @@ class Registration:
         self._has_command = asyncio.Event()
         #: when it came, by the clock of the event loop
         self._received_s = 0.0
-        #: since when a command waits for a rewind upstream, by the clock of the event loop
+        #: since when a command or a sink waits for a rewind upstream, by the clock of the event loop
         self._awaits_upstream_since: float | None = None
         self._is_due = asyncio.Event()
         self._reasons: set[bytes] = set()
@@ -179,6 +179,7 @@ class Registration:
         async with self._reporting:
             if (request := self._request()) is None:
                 return
+            asked_s = self._scope.loop.time()
             answer = await self._context.voters.ask(CONSUMER_REGISTER, request)
             self._reported = request
             self._context.log.supersessions.learn(answer.supersessions)
@@ -189,12 +190,14 @@ class Registration:
                 else:
                     # More input may have expired, but the task need not read more of it.
                     self.command = msgspec.structs.replace(answer.command, end_ns=self.command.end_ns)
-                if not answer.awaits_upstream:
+                if not (answer.awaits_upstream or answer.recomputing):
                     self._awaits_upstream_since = None
                 elif self._awaits_upstream_since is None:
                     self._awaits_upstream_since = self._scope.loop.time()
                     self._is_due.set()
                 self._check_inputs()
+                if self._runner is not None:
+                    self._runner.learn_rewinds(answer, asked_s)
                 self._has_command.set()
                 self._was_answered.set()
                 self._report_superseded(request, is_superseded=answer.is_superseded)

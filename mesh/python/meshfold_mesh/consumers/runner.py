@@ -37,7 +37,13 @@ from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.consumers import ConsumerCommand, ConsumerKind, QueueDetails, TaskProgress
+from meshfold_mesh.protocol.consumers import (
+    ConsumerCommand,
+    ConsumerKind,
+    PendingCommand,
+    QueueDetails,
+    TaskProgress,
+)
 from meshfold_mesh.protocol.gaps import TaskGaps
 from meshfold_mesh.protocol.node_queries import OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
@@ -282,6 +288,13 @@ class TaskRunner(ABC):
         """Report a problem if it has read results that a rewind has superseded since.
 
         :param will_rewind: whether a pending command corrects that
+        """
+        return
+
+    def learn_rewinds(self, answer: PendingCommand, asked_s: float) -> None:
+        """Take what the voters have said about the rewinds of its inputs.
+
+        :param asked_s: when the query was sent, by the clock of the event loop
         """
         return
 

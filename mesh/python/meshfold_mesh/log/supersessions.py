@@ -46,6 +46,11 @@ class KnownSupersessions:
         covers = route.addr.covers
         return {text: states for text, states in self._records.items() if covers(parse_address(text))}
 
+    def is_recomputed(self, batch: Batch) -> bool:
+        """Return whether a batch is of a state that a rewind has begun."""
+        record = supersession_of(batch, self._records)
+        return record is not None and record.recomputed_ns < NEVER
+
     def superseded_ns(self, batch: Batch) -> int:
         """Return the event time from which on the events of a batch are superseded, or `NEVER`."""
         record = supersession_of(batch, self._records)

@@ -14,7 +14,7 @@ import msgspec
 from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_mesh.protocol.access import (
     Access,
     ControlsConsumer,
@@ -31,7 +31,14 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Recor
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Name, Text
 from meshfold_mesh.protocol.paging import Page
 from meshfold_mesh.protocol.partition import Partition
-from meshfold_mesh.protocol.supersessions import NEVER, STATE_ID_BYTES, Downstream, Limitation, Supersessions
+from meshfold_mesh.protocol.supersessions import (
+    NEVER,
+    STATE_ID_BYTES,
+    Downstream,
+    Limitation,
+    Recomputing,
+    Supersessions,
+)
 from meshfold_mesh.protocol.waiting import ORIGINS_SHOWN_MAX, WaitingOrigin
 
 __all__ = (
@@ -260,8 +267,8 @@ class PendingQuery(Record, frozen=True):
     failover: bool
 
 
-class PendingCommand(Record, frozen=True):
-    """The command that a task has not applied yet."""
+class _PendingCommandV3(Record, frozen=True):
+    """The fields that `PendingCommand` has had since level 3."""
 
     command: ConsumerCommand | None
     #: whether a command will follow when the pipelines upstream have recomputed their results
@@ -273,6 +280,13 @@ class PendingCommand(Record, frozen=True):
     #: in a response to `consumer_register`: whether there are such nodes, and the results of the task's
     #: current state are recorded as superseded
     is_superseded: bool = False
+
+
+class PendingCommand(_PendingCommandV3, frozen=True):
+    """The command that a task has not applied yet."""
+
+    #: for a sink that deletes superseded results: those of its input
+    recomputing: Recomputing = {}
 
 
 class ListTasks(Record, frozen=True):
@@ -506,6 +520,8 @@ CONSUMER_REGISTER: Final = Call(
         scope="A task without failover is stored under the sender's name. Its outputs are only "
         "routes of which the sender is a writer",
     ),
+    response_since=4,
+    earlier_responses=[EarlierShape(3, _PendingCommandV3)],
 )
 CONSUMER_PENDING: Final = Call(
     "consumer_pending",
@@ -516,6 +532,8 @@ CONSUMER_PENDING: Final = Call(
     repeatable=True,
     changes_mesh=False,
     access=Access(When("failover", OnConsumer("name")), scope="Without failover, only a task of the sender"),
+    response_since=4,
+    earlier_responses=[EarlierShape(3, _PendingCommandV3)],
 )
 CONSUMER_TASKS: Final = Call(
     "consumer_tasks",

@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import EarlierShape, VersionedCodec
 from meshfold_mesh.protocol.access import Access, OnRoutes, RunsLinks
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
 from meshfold_mesh.protocol.store import EXPIRED_WRITERS_MAX
@@ -55,15 +55,24 @@ class LastEvents(Record, frozen=True, array_like=True):
     offline_max_ns: Count | None = None
 
 
-class RouteStatement(Record, frozen=True, array_like=True):
-    """The content of the entry."""
+class _RouteStatementV3(Record, frozen=True, array_like=True):
+    """The fields that `RouteStatement` has had since level 3."""
 
     #: by producer + state id
     supersessions: dict[_State, Supersession] = {}
     writers: Annotated[list[LastEvents], msgspec.Meta(max_length=WRITERS_MAX)] = []
 
 
-ROUTE_STATEMENT: Final = Codec("log.route_statement", RouteStatement)
+class RouteStatement(_RouteStatementV3, frozen=True):
+    """The content of the entry."""
+
+    #: whether a rewind has yet to store results on the route
+    is_recomputing: bool = False
+
+
+ROUTE_STATEMENT: Final = VersionedCodec(
+    "log.route_statement", RouteStatement, since=4, earlier=[EarlierShape(3, _RouteStatementV3)]
+)
 
 
 def statement_group(frame: bytes) -> bytes:
@@ -74,12 +83,19 @@ def statement_group(frame: bytes) -> bytes:
     return hashlib.sha256(frame).digest()
 
 
-class RecordStatement(ChangeRequest, frozen=True):
-    """The query `site_statement`, with which a link hands a statement of another site to its own voters."""
+class _RecordStatementV3(ChangeRequest, frozen=True):
+    """The fields that `RecordStatement` has had since level 3."""
 
     mirror: str
     voucher: bytes
     frame: bytes
+
+
+class RecordStatement(_RecordStatementV3, frozen=True):
+    """The query `site_statement`, with which a link hands a statement of another site to its own voters."""
+
+    #: whether the mirror still lacks earlier bundles. The link repeats the query when it has stored them
+    is_ahead: bool = False
 
 
 class StatementResponse(Record, frozen=True):
@@ -101,4 +117,6 @@ SITE_STATEMENT: Final = Call(
         OnRoutes(Action.OWN, "mirror"),
         scope="A voter of that site must have signed the statement",
     ),
+    request_since=4,
+    earlier_requests=[EarlierShape(3, _RecordStatementV3)],
 )

@@ -23,6 +23,7 @@ __all__ = (
     "Downstream",
     "DownstreamConsumer",
     "Limitation",
+    "Recomputing",
     "Supersession",
     "Supersessions",
 )
@@ -56,6 +57,9 @@ class Supersession(Record, frozen=True, array_like=True):
 
 #: By the address of a route, and by producer + state id.
 Supersessions: TypeAlias = dict[Name, dict[bytes, Supersession]]
+#: The rewinds whose results are not all stored yet. By the address of a route: the producers of the states
+#: that they concern. Empty bytes stand for all producers.
+Recomputing: TypeAlias = dict[Name, list[bytes]]
 
 
 class DownstreamConsumer(Record, frozen=True):

@@ -312,7 +312,7 @@ def _downstream_lines(downstream: Downstream) -> list[str]:
         if other.limitation is not None:
             lines.append(f"{what} cannot be corrected: {_LIMITATIONS[other.limitation]}")
         elif other.kind == "sink":
-            lines.append(f"{what} deletes the superseded results")
+            lines.append(f"{what} replaces the superseded results")
         else:
             expired = (
                 f"; it keeps the results of its expired input, until {time_text(other.expired_ns)[:19]}Z"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch
@@ -102,6 +102,10 @@ class HandlerInputs:
         self.log_reader: LogReader | None = None
         #: Awaited for each batch, when its events are already open.
         self.before_decoding: Callable[[Batch], Awaitable[None]] | None = None
+        #: Returns whether to leave a batch to a later run. It is asked before and after decoding.
+        self.defers: Callable[[Batch, Sequence[Event[Any]]], bool] | None = None
+        #: the rewinds whose superseded results it skips
+        self.supersessions = state.commands.supersessions
         start = state.head.offset_in(route, state.offset.offset)
         state.head.address = route.address
         self.move_to(start, exact=state.head.exact)
@@ -134,6 +138,11 @@ class HandlerInputs:
     def found_offset(self) -> ReaderOffset | None:
         """Return the offset, or None if a new consumer has not found its starting point yet."""
         return None if self.is_seeking or self._is_new else self.offset()
+
+    @property
+    def last_entry(self) -> StreamOffset:
+        """The last entry that it has read completely, even if its events are open or deferred."""
+        return self._read.stream_offset
 
     @property
     def is_seeking(self) -> bool:
@@ -198,6 +207,9 @@ class HandlerInputs:
     async def _open(self, batch: Batch, stream_offset: StreamOffset) -> ReadBatch | None:
         opened = OpenBatch(batch, stream_offset, range(batch.first_seq + batch.seen, batch.last_seq + 1))
         self.progress.add(opened)
+        if self._defer(opened, ()):
+            self._count_gaps(batch)
+            return None
         if self.before_decoding is not None:
             await self.before_decoding(batch)
         self._count_gaps(batch)
@@ -207,6 +219,8 @@ class HandlerInputs:
             self._context.diagnostics.refusals.reject("batch", self._route.text)
             self._drop_undecodable(batch, error.what)
             self._close(opened)
+            return None
+        if self._defer(opened, events):
             return None
         if self._start.again:
             # An earlier run finished these events, although it did not finish all earlier ones.
@@ -218,10 +232,20 @@ class HandlerInputs:
             return None
         return ReadBatch(self._offer(opened, pending, events), events, invalid)
 
+    def _defer(self, opened: OpenBatch, events: Sequence[Event[Any]]) -> bool:
+        batch = opened.batch
+        if self.defers is None or not self.defers(batch, events):
+            return False
+        if self._start.again:
+            opened.pending = {seq for seq in opened.pending if not self._start.has(batch.source, seq, seq)}
+        self.progress.defer(opened)
+        self._state.changed.set()
+        return True
+
     def _unskipped(self, batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
         if not self._provisional:
             events = [event for event in events if not event.provisional]
-        record = self._state.commands.supersessions.of(batch, self._route, self._context.log.supersessions)
+        record = self.supersessions.of(batch, self._route, self._context.log.supersessions)
         if record is not None and (since_ns := record.superseded_ns) < NEVER:
             events = [event for event in events if event.time < since_ns]
         if not (rules := self._state.commands.skip_rules):
@@ -232,7 +256,7 @@ class HandlerInputs:
 
     def expire_skip_rules(self) -> None:
         """Call it when the handler has caught up. Without the broker, there may be further stored events."""
-        if self._context.log.reachable and self.progress.is_idle:
+        if self._context.log.reachable and self.progress.is_idle and not self.progress.has_deferred:
             self._state.commands.expire_skip_rules(self._context.me.clock.physical.now()[0])
 
     def _count_gaps(self, batch: Batch) -> None:

@@ -194,7 +194,7 @@ class HandlerRunner(TaskRunner):
             definition.name,
             route,
             checkpoints,
-            lambda: self._inputs.found_offset(),
+            self._offset_to_save,
             lambda: self._outputs.take(is_calling=self._calls.is_calling),
         )
         self.counters = self._state.counters
@@ -234,6 +234,9 @@ class HandlerRunner(TaskRunner):
         self._is_stopping = False
         #: Receives the error that stops the run, or None if the task is to be restored.
         self._outcome: asyncio.Future[BaseException | None] = scope.loop.create_future()
+
+    def _offset_to_save(self) -> ReaderOffset | None:
+        return self._inputs.found_offset()
 
     def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
         task = self.definition
@@ -555,7 +558,7 @@ class HandlerRunner(TaskRunner):
         await self._stop(SEEK_S)
         state = self._state
         if command.is_downstream:
-            # A sink deletes superseded results at the start of its next run.
+            # A sink has already replaced the superseded results.
             state.commands.seek = CommandResult(command.id)
         else:
             state.commands.seek = self._skip_event(command) if command.event else self._move(command)

@@ -72,7 +72,7 @@ class StatementHandlers:
         except FrameRejected as error:
             return StatementResponse(error.reason)
         async with self._recording:
-            await self._store.record_statement(mirror, statement, hlc)
+            await self._store.record_statement(mirror, statement, hlc, is_ahead=query.is_ahead)
         return StatementResponse()
 
     def _verified(self, query: RecordStatement, mirror: Address) -> tuple[RouteStatement, int]:

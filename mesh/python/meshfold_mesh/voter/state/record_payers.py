@@ -44,6 +44,7 @@ RECORD_KINDS: Final = {
     "durable/groups/": RecordKind(Payer.ACCOUNT, "`record_bytes`"),
     "durable/consumer/": RecordKind(Payer.ACCOUNT, "`consumers` and `record_bytes`"),
     "durable/superseded/": RecordKind(Payer.ACCOUNT, "the records of its rewinds"),
+    "durable/recomputing/": RecordKind(Payer.PARENT, "one for each mirror"),
     "durable/command/": RecordKind(Payer.PARENT, "one for each task"),
     "durable/usage/": RecordKind(Payer.PARENT, "one for each durable route"),
     "durable/earlier_usage/": RecordKind(Payer.PARENT, "one for each durable route"),

@@ -77,6 +77,7 @@ from meshfold_mesh.protocol.supersessions import (
     Downstream,
     DownstreamConsumer,
     Limitation,
+    Recomputing,
     Supersession,
 )
 from meshfold_mesh.rpc.request_work import RequestWork
@@ -224,6 +225,7 @@ class ConsumerRecords:
         if is_behind and not self._has_newest_lease(record):
             # Another node has taken over.
             return PendingCommand(None)
+        was_rewound = key in self._catalog.rewound_tasks
         record = self._continued(key, record)
         if record.progress.recomputed_ns < NEVER:
             async with self._changing_commands:
@@ -239,15 +241,26 @@ class ConsumerRecords:
             if command is not None and command.id == record.progress.command.id:
                 await self._log.delete(COMMANDS + key)
                 command = None
+        if record.may_supersede or was_rewound:
+            # Other sites learn of a rewind before its first result, and of its end after the last one.
+            for address in self._catalog.outputs(record):
+                await self._store_statement(address.text)
         inputs = [parse_address(route) for route in record.routes]
         supersessions = self._supersessions.of(inputs)
+        is_deleting = record.kind == "sink" and record.progress.limitation is None
+        recomputing = {
+            text: producers
+            for text, producers in (self.recomputing() if is_deleting else {}).items()
+            if any(route.covers(parse_address(text)) for route in inputs)
+        }
+        answer = PendingCommand(None, supersessions=supersessions, recomputing=recomputing)
         if command is not None and not command.is_forward:
             if await self._awaits_upstream(sender, record, command):
-                return PendingCommand(None, awaits_upstream=True, supersessions=supersessions)
+                return msgspec.structs.replace(answer, awaits_upstream=True)
             expired_ns = self._expired_ns(sender, inputs)
             command = msgspec.structs.replace(command, end_ns=time.time_ns(), expired_ns=expired_ns)
         is_superseded = command is None and self._is_superseded(record)
-        return PendingCommand(command, supersessions=supersessions, is_superseded=is_superseded)
+        return msgspec.structs.replace(answer, command=command, is_superseded=is_superseded)
 
     def _is_retired(self, record: TaskRecord) -> bool:
         """Return whether the node that has last reported a task is retired."""
@@ -353,6 +366,33 @@ class ConsumerRecords:
 
     def _is_recomputing(self, task: TaskRecord) -> bool:
         return task.may_supersede and task.progress.is_recomputing and bool(self._current_outputs(task))
+
+    def recomputing(self) -> Recomputing:
+        """Return the rewinds that have yet to store results, including those that have not begun."""
+        commands = (key.removeprefix(COMMANDS) for key in self._log.state.snapshot(COMMANDS))
+        pending = {key for key in commands if (command := self._command(key)) and not command.is_forward}
+        producers = {address: {b""} for address in self._supersessions.recomputing_mirrors()}
+        for prefix in {key.rpartition(" ")[0] for key in pending | self._catalog.rewound_tasks}:
+            name, node = prefix.split(" ")
+            tasks = self._records(task_key(name, node, ""))
+            if any(
+                # Only a task with failover can apply its command on another node.
+                (key in pending and (task.token or not self._is_retired(task)))
+                or (not task.is_removed and self._is_recomputing(task))
+                for key, task in tasks.items()
+            ):
+                # It also supersedes its results from before a migration of its checkpoint.
+                others = self._records(task_key(name, "", "") if node else f"{name} ").values()
+                own = [*tasks.values(), *(task for task in others if task.is_removed)]
+                for address in {address.text for task in own for address in self._catalog.outputs(task)}:
+                    producers.setdefault(address, set()).update(
+                        task.producer for task in own if task.producer
+                    )
+        return {address: sorted(of_route) for address, of_route in producers.items()}
+
+    def _records(self, prefix: str) -> dict[str, TaskRecord]:
+        saved = self._log.state.snapshot(TASKS + prefix)
+        return {key.removeprefix(TASKS): TASK_RECORD.decode(own.value) for key, own in saved.items()}
 
     async def _awaits_upstream(self, sender: Identity, record: TaskRecord, command: ConsumerCommand) -> bool:
         """Return whether a pipeline that writes an input of a task has yet to store recomputed results.

@@ -184,6 +184,7 @@ class StoreHandlers:
             revocations=self._revocations,
             supersessions=self._supersessions,
             writers=writers,
+            recomputing=lambda: self._tasks.recomputing(),
         )
         self.backlog_times = BacklogTimes(self._catalog, self._streams, self._stored)
         self.losses = StoreLosses(self._catalog, self._streams, self._usage)
@@ -253,10 +254,13 @@ class StoreHandlers:
         """See `ConsumerRecords.all`."""
         return await self._tasks.all()
 
-    async def record_statement(self, mirror: Address, statement: RouteStatement, hlc: int) -> None:
+    async def record_statement(
+        self, mirror: Address, statement: RouteStatement, hlc: int, *, is_ahead: bool
+    ) -> None:
         """Record a verified statement of another site, and tell the tasks that its supersessions concern.
 
         :param hlc: its timestamp
+        :param is_ahead: see `RecordStatement`
         :raises WiringError: if the mirror is not declared
         :raises TooLarge: see `SupersessionRecords.add`
         """
@@ -264,9 +268,17 @@ class StoreHandlers:
             if mirror.text not in ledger.routes:
                 raise WiringError(f"{mirror.short} has no declaration", item=mirror.short)
             now_ns = self._me.clock.now_ms() * 10**6
-            if record_offline_writers(ledger.usage(mirror.text), statement.writers, hlc, now_ns):
+            usage = ledger.usage(mirror.text)
+            if record_offline_writers(usage, statement.writers, hlc, now_ns):
                 await ledger.save_usage(mirror.text)
-            has_changed = await self._supersessions.add(mirror.text, "", statement.supersessions)
+            has_changed = False
+            if hlc >= usage.offline_writers_hlc:
+                # First, so that no sink takes a new supersession for that of a finished rewind.
+                has_changed = await self._supersessions.mark_mirror(
+                    mirror.text,
+                    is_recomputing=statement.is_recomputing or (is_ahead and bool(statement.supersessions)),
+                )
+            has_changed |= await self._supersessions.add(mirror.text, "", statement.supersessions)
         for task in await self._tasks.readers_of(mirror) if has_changed else ():
             self._notify(bytes.fromhex(task.node_id), CONSUMER_SYNC, SyncTask(task.name, task.task))
 

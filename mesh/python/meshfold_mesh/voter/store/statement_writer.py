@@ -1,22 +1,25 @@
 """Stores the statement of a route whenever it changes. See `protocol/route_statements.py`.
 
 Supersessions are stored on any route, so that a link which is added later finds them in their place. On a
-route that is sent to another site, the statement also names silent writers, and it is repeated: when it has
-expired, because a link may not have read it; by each new leader, because its signer may have been removed;
-and daily, because the other site may have lost its record.
+route that is sent to another site, the statement also names silent writers, and says whether a rewind is in
+progress. It is then repeated: when it has expired, because a link may not have read it; by each new leader,
+because its signer may have been removed; and daily, because the other site may have lost its record.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections.abc import Callable
 from typing import Final
 
+from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_mesh.log.entry import STATEMENT_SEQ
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.route_statements import ROUTE_STATEMENT, RouteStatement
 from meshfold_mesh.protocol.site_names import is_mirror
+from meshfold_mesh.protocol.supersessions import Recomputing
 from meshfold_mesh.voter.store.expired_writers import ExpiredWriters
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.retirements import DAY_MS, ROUTES_MAX
@@ -35,6 +38,8 @@ class StatementWriter:
     """Writes for the ledgers of one voter. Call its methods while the ledger is locked.
 
     They raise the errors of `VoterEntries.store`.
+
+    :param recomputing: see `ConsumerRecords.recomputing`
     """
 
     def __init__(
@@ -44,12 +49,14 @@ class StatementWriter:
         supersessions: SupersessionRecords,
         writers: ExpiredWriters,
         entries: VoterEntries,
+        recomputing: Callable[[], Recomputing],
     ) -> None:
         self._me = me
         self._catalog = catalog
         self._supersessions = supersessions
         self._writers = writers
         self._entries = entries
+        self._recomputing = recomputing
         #: the ledger whose routes were last checked, and when
         self._checked: object = None
         self._checked_ms = 0
@@ -91,12 +98,15 @@ class StatementWriter:
         statement = RouteStatement(
             self._supersessions.of_address(address),
             self._writers.last_events(address, usage, now_ms * 10**6) if is_sent and has_history else [],
+            is_recomputing=is_sent and address in self._recomputing(),
         )
         last = usage.statement
-        is_empty = not (statement.supersessions or statement.writers)
+        is_empty = not (statement.supersessions or statement.writers or statement.is_recomputing)
         if is_empty and last is None:
             return False
-        content = ROUTE_STATEMENT.encode(statement)
+        # A site that has not been upgraded can still read the statement at the end of a rewind.
+        level = self._me.format_level if statement.is_recomputing else FIRST_LEVEL
+        content = ROUTE_STATEMENT.encode(statement, level)
         is_repeated = is_sent and not is_empty
         digest = hashlib.sha256(content + self._me.identity.tag * is_repeated).digest()[:8]
         if last is not None and last.digest == digest:

@@ -8,7 +8,7 @@
 | `earlier_usage/ADDRESS` | an older copy of that. See `EarlierUsages` |
 | `writer/ADDRESS/TAG` | a node that declared it |
 | `groups/ADDRESS/TAG` | the producer groups that such a node has joined |
-| `superseded/ADDRESS/ACCOUNT` | see `SupersessionRecords` |
+| `superseded/ADDRESS/ACCOUNT`, `recomputing/ADDRESS` | see `SupersessionRecords` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `signer/KEY` | a voter that has signed attestations |
 | `voter/TAG` | a voter that has stored entries of its own |
@@ -346,6 +346,18 @@ class StoreCatalog:
         self._log.state.observe(f"{PREFIX}consumer/", update)
         return producers
 
+    @cached_property
+    def rewound_tasks(self) -> set[str]:
+        """The keys of the tasks with `TaskRecord.may_supersede`. It is updated like `index`."""
+        keys: set[str] = set()
+
+        def update(key: str, value: bytes, times: int) -> None:
+            if TASK_RECORD.decode(value).may_supersede:
+                (keys.add if times > 0 else keys.discard)(key.removeprefix(f"{PREFIX}consumer/"))
+
+        self._log.state.observe(f"{PREFIX}consumer/", update)
+        return keys
+
     def failover_producers(self, consumer: str, address: Address) -> list[bytes]:
         """The producers of the tasks of a consumer with failover that may write a route."""
         tasks = self._all(f"consumer/{task_key(consumer, '', '')}", TASK_RECORD).values()
@@ -645,6 +657,7 @@ class StoreCatalog:
             *groups,
             *of_task,
             *(key.removeprefix(PREFIX) for key in rewinds),
+            f"recomputing/{address}",
             f"earlier_usage/{address}",
             f"usage/{address}",
             f"route/{address}",

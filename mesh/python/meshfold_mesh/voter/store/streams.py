@@ -6,6 +6,7 @@ The stream of a route follows from the rules alone. `StreamChanges` keeps that c
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -22,6 +23,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import Quota
 from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
+from meshfold_mesh.protocol.supersessions import Recomputing
 from meshfold_mesh.voter.store.expired_writers import ExpiredWriters
 from meshfold_mesh.voter.store.leader_balancer import LeaderBalancer
 from meshfold_mesh.voter.store.ledger import Ledger
@@ -66,6 +68,7 @@ class StoreStreams:
         revocations: RevocationTimes,
         supersessions: SupersessionRecords,
         writers: ExpiredWriters,
+        recomputing: Callable[[], Recomputing],
     ) -> None:
         self._me = me
         self._trust = trust
@@ -76,6 +79,7 @@ class StoreStreams:
         self._revocations = revocations
         self._supersessions = supersessions
         self._writers = writers
+        self._recomputing = recomputing
         self._jetstream = JetStream(me, connection)
         self._streams: dict[str, ManagedStream] = {}
         self._tasks: dict[str, list[asyncio.Task[None]]] = {}
@@ -127,7 +131,9 @@ class StoreStreams:
             quotas=self.quotas,
             revocations=self._revocations,
             retirements=RetirementWriter(me, self._trust, catalog, entries, self._revocations),
-            statements=StatementWriter(me, catalog, self._supersessions, self._writers, entries),
+            statements=StatementWriter(
+                me, catalog, self._supersessions, self._writers, entries, self._recomputing
+            ),
         )
         scrubber = Scrubber(me, self._connection, self._diagnostics.problems, monitor, stream)
         return ManagedStream(stream, monitor, scrubber)

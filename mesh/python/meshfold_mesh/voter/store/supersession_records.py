@@ -1,7 +1,8 @@
 """The results that rewinds have superseded.
 
 Each account that has rewound a writer of a route has a record under `durable/superseded/ADDRESS/ACCOUNT`, and
-pays for it. See `RecordQuotas`.
+pays for it. See `RecordQuotas`. A mirror also has the empty record `durable/recomputing/ADDRESS` while it
+lacks results of a rewind at its site.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from meshfold_mesh.voter.store.store_catalog import PREFIX
 __all__ = ("SupersessionRecords",)
 
 _RECORDS: Final = f"{PREFIX}superseded/"
+_RECOMPUTING: Final = f"{PREFIX}recomputing/"
 #: What a rewind adds for one task and one output: an entry for the old state, and one for the new.
 REWIND_BYTES: Final = 80
 #: An entry is kept for this long beyond the retention of its route, for the results in an offline outbox.
@@ -82,6 +84,18 @@ class SupersessionRecords:
             for name, entry in self._entries(key).items():
                 states[name] = entry.supersession.merged(states.get(name, entry.supersession))
         return states
+
+    def recomputing_mirrors(self) -> list[str]:
+        """Return the addresses of the mirrors that lack results of a rewind."""
+        return [key.removeprefix(_RECOMPUTING) for key in self._log.state.snapshot(_RECOMPUTING)]
+
+    async def mark_mirror(self, address: str, *, is_recomputing: bool) -> bool:
+        """Record whether a mirror lacks results of a rewind. Return whether that has changed."""
+        key = _RECOMPUTING + address
+        if is_recomputing == (key in self._log.state.values):
+            return False
+        await (self._log.put(key, b"") if is_recomputing else self._log.delete(key))
+        return True
 
     async def add(self, address: str, node: str, states: Mapping[bytes, Supersession]) -> bool:
         """Merge records into those of a route, and return whether they have changed. Calls must not overlap.
