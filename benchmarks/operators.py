@@ -35,7 +35,7 @@ def _rolling(graph: Graph, source: Route[float]) -> Pipeline[Any]:
 
 
 def _window(graph: Graph, source: Route[float]) -> Pipeline[Any]:
-    return graph.pipe(source).window(width="1ms", aggregate=mean())
+    return graph.pipe(source).tumbling_window("1ms", aggregate=mean())
 
 
 def _lookup(graph: Graph, source: Route[float], combine: Any) -> Pipeline[Any]:

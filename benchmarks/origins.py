@@ -40,7 +40,7 @@ def _cost_ns(regroup: Regroup, origins: int, keys: int) -> float:
     seconds = range(30)
     streams = [_events(key % origins, seconds, [f"meter-{key}"]) for key in range(keys)]
     with mf.Graph() as graph:
-        regroup(graph.pipe(READINGS)).window(width="10s", aggregate=mf.sum_()).into(RESULTS)
+        regroup(graph.pipe(READINGS)).tumbling_window("10s", aggregate=mf.sum_()).into(RESULTS)
         began_ns = process_time_ns()
         for second, turn in zip(seconds, zip(*streams, strict=True), strict=True):
             set_storage_time(graph, START_NS + second * SECOND)
@@ -62,7 +62,7 @@ def waiting_window_bytes(writers: int, quick: bool) -> float:
     keys = [f"product-{number}" for number in range(4)]
     minutes = 10 if quick else 100
     with mf.Graph() as graph:
-        graph.pipe(READINGS).key_by(mf.key).window(width="1m", aggregate=mf.sum_()).into(RESULTS)
+        graph.pipe(READINGS).key_by(mf.key).tumbling_window("1m", aggregate=mf.sum_()).into(RESULTS)
         set_storage_time(graph, START_NS + 60 * minutes * SECOND)
         push_events(graph, READINGS, _events(0, range(1), keys))
         for writer in range(writers):

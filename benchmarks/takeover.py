@@ -47,7 +47,7 @@ WAIT_S: Final = 60.0
 
 
 def _means(graph: Graph) -> None:
-    graph.pipe(READINGS).window(10, aggregate=mean()).into(MEANS)
+    graph.pipe(READINGS).sliding_count_window(10, aggregate=mean()).into(MEANS)
 
 
 def _round(hub: Node, value: float, expected: float) -> None:

@@ -43,7 +43,9 @@ async def main() -> None:
         await line.publish(LABELS, "13", device="scanner-2", traceparent=UNSAMPLED)
         await anext(weights)
 
-        office.pipe(CELSIUS).window(4, aggregate=mf.mean(), full_only=True).into(MEANS, name="mean")
+        office.pipe(CELSIUS).sliding_count_window(4, aggregate=mf.mean(), full_only=True).into(
+            MEANS, name="mean"
+        )
         office.pipe(MEANS).map(mf.value > 300).into(ALARMS, name="limit")
         start = time.time_ns() - 4 * 10**9
         readings = [

@@ -57,10 +57,8 @@ def add_up(graph: Graph) -> None:
 def by_article(graph: Graph) -> None:
     """The partitioned pipeline."""
     counts = graph.pipe(ORDERS).map(field("count"))
-    counts.window(width="333ns", aggregate=mean(), watermark=CLOCK).into(MEANS)
-    graph.pipe(ORDERS).lookup_join(PRICES, value[0]["count"] * value[1]["price"], partition_by=True).into(
-        BILLS
-    )
+    counts.tumbling_window("333ns", aggregate=mean(), watermark=CLOCK).into(MEANS)
+    graph.pipe(ORDERS).lookup_join(PRICES, value[0]["count"] * value[1]["price"], key_by=True).into(BILLS)
 
 
 def consume(consumer: QueueConsumer[int]) -> None:
@@ -75,7 +73,7 @@ def work(mode: str, name: str, context: Path) -> None:
         if mode == "pipeline":
             node.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
             keys: dict[Any, Any] = {ORDERS: None, PRICES: field("article")}
-            node.pipeline("articles", by=keys, partitions=5, lease=LEASE_S)(by_article)
+            node.pipeline("articles", key_by=keys, partitions=5, lease=LEASE_S)(by_article)
         else:
             rules: dict[str, Any] = {"capacity": 8192, "retry": Retry(999, backoff=0)}
             queue = node.queue("jobs", JOBS, **rules, results=DONE, lease=LEASE_S)

@@ -164,7 +164,7 @@ def wire(nodes: dict[str, Node]) -> None:
     for name, routes in READS.items():
         for wired in routes:
             nodes[name].read(wired)
-    windows = nodes["monitor"].graph.pipe(celsius).window(width="500ms", aggregate=mean(), partition_by=key)
+    windows = nodes["monitor"].graph.pipe(celsius).key_by(key).tumbling_window("500ms", aggregate=mean())
     windows.into(means, name="mean")
     nodes["panel"].graph.pipe(means).map(value > 900).into(alarm, name="limit")
     with contextlib.suppress(GrantDenied):

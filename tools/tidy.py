@@ -25,7 +25,6 @@ UNIQUE_CLASS_NAMES = ("mesh/python/", "ops/python/")
 #: Files that may be longer than FILE_LINES_MAX, with the reason.
 LONG_FILES = {
     "Cargo.lock": "written by cargo",
-    "core/python/meshfold_core/operators/pipeline.py": "one public class, mostly overloads and docstrings",
     "mesh/python/meshfold_mesh/node/node.py": "one public class, which is mostly docstrings",
     "native/meshfold_native.pyi": "one extension module has one stub",
 }

@@ -64,13 +64,13 @@ def install(graph: mf.Graph, actor: Any, **options: Any) -> mf.Route[int]:
 @pytest.mark.parametrize("run", MODES)
 def test_the_last_window_passes_an_actor_before_the_next_window_closes(run: str) -> None:
     def build(graph: mf.Graph) -> None:
-        graph.pipe(RESULTS).window(width="1h", aggregate=mf.sum_()).into(TOTALS)
+        graph.pipe(RESULTS).tumbling_window("1h", aggregate=mf.sum_()).into(TOTALS)
         source = RAW
         for step in range(5):
             copy = mf.route(f"lab/imu/step-{step}", int)
             graph.pipe(source).map(mf.value).into(copy)
             source = copy
-        graph.pipe(source).window(width="2s", aggregate=mf.sum_()).into(install(graph, Double(), run=run))
+        graph.pipe(source).tumbling_window("2s", aggregate=mf.sum_()).into(install(graph, Double(), run=run))
 
     outputs = recording(100).through(build)
     assert list(outputs[RESULTS].values) == [2 * (sample + sample + 1) for sample in range(0, 100, 2)]
@@ -93,7 +93,7 @@ def test_what_delay_and_collect_hold_at_the_end_reaches_the_last_window() -> Non
         net.connect("delay.out", "collect.in")
         net.start()
         graph.connect(RAW, net.route("double.sample"))
-        graph.pipe(net.route("collect.out")).map(sum).window(width="1h", aggregate=mf.sum_()).into(TOTALS)
+        graph.pipe(net.route("collect.out")).map(sum).tumbling_window("1h", aggregate=mf.sum_()).into(TOTALS)
 
     assert list(recording(20).through(build)[TOTALS].values) == [2 * sum(range(20))]
 

@@ -58,7 +58,7 @@ class Reader(Member):
 
         @self.node.pipeline("means", failover=True, lease="30s", state_bytes=60 << 20)
         def means(graph: mf.Graph) -> None:
-            graph.pipe(READINGS).window(WINDOW, aggregate=mf.mean()).into(MEANS)
+            graph.pipe(READINGS).sliding_count_window(WINDOW, aggregate=mf.mean()).into(MEANS)
 
         await until(lambda: events_read(means) >= events)
         await means.close()

@@ -85,7 +85,9 @@ class Office(Member, _Results):
 
     async def start(self) -> None:
         mean = mf.mean(of=mf.field("celsius"))
-        self.node.pipe(READINGS).window(3, aggregate=mean, full_only=True).into(MEANS, name="mean")
+        self.node.pipe(READINGS).sliding_count_window(3, aggregate=mean, full_only=True).into(
+            MEANS, name="mean"
+        )
 
         @self.node.on(MEANS, retry=mf.Retry(5))
         async def save(value: float) -> None:

@@ -92,7 +92,7 @@ async def test_a_corrected_fleet_total_is_in_the_trace_of_the_late_reading(
     async def start_worker(name: str) -> mf.Node:
         node = await centre.start(name)
         fleet = node.pipe(SUMS.at_site("*")).key_by(mf.key)
-        fleet.window(width="20s", aggregate=sum, idle="5s").into(TOTALS, name="totals", failover=True)
+        fleet.tumbling_window("20s", aggregate=sum, idle="5s").into(TOTALS, name="totals", failover=True)
         return node
 
     monkeypatch.setattr(TelemetrySettings, "from_environ", lambda environ: TelemetrySettings(on=True))

@@ -205,7 +205,7 @@ async def test_a_rewind_taints_all_totals_between_a_retirement_and_the_new_log(
     depot.share(fleet.of("depot"))
     totals = mf.route("office/cold/totals", int, retention="30d")
     rows = store.office.pipe(fleet).key_by(lambda _: "all")
-    rows.window(width="5s", aggregate=mf.count()).into(totals, name="totals")
+    rows.tumbling_window("5s", aggregate=mf.count()).into(totals, name="totals")
 
     async def run_depot(until_s: int) -> None:
         while time.time() < store.first_s + until_s:
@@ -309,7 +309,7 @@ async def test_totals_do_not_wait_for_a_backlog_that_a_restore_has_lost(
     await store.start()
     totals: list[int] = []
     rows = store.office.graph.pipe(ROWS).key_by(lambda _: "all")
-    rows.window(width="5s", aggregate=mf.count()).results("final").observe(totals.append)
+    rows.tumbling_window("5s", aggregate=mf.count()).results("final").observe(totals.append)
     store.office.read(ROWS, since="first")
     await store.measure(range(7), "east")
     await store.take_image()
@@ -440,7 +440,7 @@ async def test_what_a_restored_gateway_sends_without_voters_is_a_gap(
     counts = mf.route("office/cold/counts", int)
     await store.start()
     graph = store.office.graph
-    graph.pipe(route).window(width="1m", aggregate=mf.count()).into(counts)
+    graph.pipe(route).tumbling_window("1m", aggregate=mf.count()).into(counts)
     results = graph.stream(counts)
     store.office.read(route, since="first")
     store.first_s -= store.first_s % 60

@@ -79,7 +79,7 @@ class Tag:
 
 
 def means_of(values: mf.Pipeline[float, Any]) -> mf.Pipeline[float, Any]:
-    return values.window(width="10s", aggregate=time_weighted_mean(), empty=True)
+    return values.tumbling_window("10s", aggregate=time_weighted_mean(), empty=True)
 
 
 async def start(mesh: SimulatedMesh, folder: Path, source: str = POLLER) -> Node:

@@ -218,8 +218,13 @@ async def test_a_rewind_upstream_leaves_only_the_corrected_rows(
         return await peer.received() == sorted(values)
 
     await peer.start()
-    (hub.pipe(readings).flat_map(litres).window(width="1m", aggregate=sum_()).into(minutes, name="minutes"))
-    hub.pipe(minutes).window(width="1h", aggregate=sum_()).into(RESULTS, name="hours")
+    (
+        hub.pipe(readings)
+        .flat_map(litres)
+        .tumbling_window("1m", aggregate=sum_())
+        .into(minutes, name="minutes")
+    )
+    hub.pipe(minutes).tumbling_window("1h", aggregate=sum_()).into(RESULTS, name="hours")
     async with bench.gateway(peer.connector()()):
         await store(hub, RESULTS, 1, 0.5, final=True)
         for minute, value in ((0, 1.0), (60, 2.0), (90, 3.0), (120, 100.0), (180, 100.0)):
@@ -286,7 +291,7 @@ async def test_no_query_sees_both_versions_of_a_rewind_or_neither(
         return len(await listed_tasks(hub)) == 2
 
     await peer.start()
-    sums = hub.pipe(readings).window(width="1m", aggregate=sum_()).into(RESULTS, name="sums")
+    sums = hub.pipe(readings).tumbling_window("1m", aggregate=sum_()).into(RESULTS, name="sums")
     for minute, value in ((0, 1.0), (1, 2.0), (60, 3.0), (90, 4.0), (120, 5.0), (180, 0.0)):
         await hub.publish(readings, value, time=datetime(2020, 1, 1, tzinfo=UTC) + timedelta(minutes=minute))
     async with bench.gateway(peer.connector()()):
@@ -296,7 +301,7 @@ async def test_no_query_sees_both_versions_of_a_rewind_or_neither(
 
     await sums.close()
     keyed = hub.pipe(readings).map(lambda litres: 10 * litres).key_by(lambda litres: str(litres > 10))
-    keyed.window(width="1h", aggregate=sum_()).into(RESULTS, name="sums")
+    keyed.tumbling_window("1h", aggregate=sum_()).into(RESULTS, name="sums")
     bench.mesh.grant("operator", Capability(Action.KEY_ADMIN | Action.META_READ, ">"))
     async with bench.gateway(Postgres(peer.url.replace("plant@", "writer@"), table="numbers")) as (node, _):
         await until(is_listed)

@@ -78,34 +78,38 @@ def keyed(graph: Graph) -> None:
 
 
 def window(graph: Graph) -> None:
-    graph.pipe(IN).window(
-        width="100ns", out_of_orderness="30ns", grace="40ns", aggregate=mean(), late=LATE
+    graph.pipe(IN).tumbling_window(
+        "100ns", out_of_orderness="30ns", grace="40ns", aggregate=mean(), late=LATE
     ).into(OUT)
 
 
 def sliding(graph: Graph) -> None:
-    graph.pipe(IN).window(width="100ns", slide="30ns", aggregate=sum_()).into(OUT)
+    graph.pipe(IN).hopping_window("100ns", "30ns", aggregate=sum_()).into(OUT)
     graph.pipe(OUT).map(value * 2).into(MID)
 
 
 def window_behind_a_filter(graph: Graph) -> None:
-    graph.pipe(IN).filter(value > 20).window(width="40ns", out_of_orderness="7ns", aggregate=mean()).into(OUT)
+    graph.pipe(IN).filter(value > 20).tumbling_window("40ns", out_of_orderness="7ns", aggregate=mean()).into(
+        OUT
+    )
 
 
 def window_behind_a_window(graph: Graph) -> None:
-    means = graph.pipe(IN).filter(lambda number: number != 4).window(width="20ns", aggregate=(mean(), max_()))
-    means.window(width="70ns", slide="30ns", aggregate=sum_(of=value[1])).into(OUT)
+    means = (
+        graph.pipe(IN).filter(lambda number: number != 4).tumbling_window("20ns", aggregate=(mean(), max_()))
+    )
+    means.hopping_window("70ns", "30ns", aggregate=sum_(of=value[1])).into(OUT)
 
 
 def window_of_values(graph: Graph) -> None:
-    graph.pipe(IN).window(
-        width="50ns", out_of_orderness="10ns", aggregate=lambda items: float(len(items))
+    graph.pipe(IN).tumbling_window(
+        "50ns", out_of_orderness="10ns", aggregate=lambda items: float(len(items))
     ).into(OUT)
 
 
 def other_windows(graph: Graph) -> None:
-    graph.pipe(IN).window(gap="20ns", out_of_orderness="5ns", aggregate=sum_(), late=LATE).into(OUT)
-    graph.pipe(IN).window(3, aggregate=mean()).into(MID)
+    graph.pipe(IN).session_window("20ns", out_of_orderness="5ns", aggregate=sum_(), late=LATE).into(OUT)
+    graph.pipe(IN).sliding_count_window(3, aggregate=mean()).into(MID)
 
 
 def lookup(graph: Graph) -> None:

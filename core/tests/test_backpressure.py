@@ -115,7 +115,7 @@ def _tuple(values: Any) -> tuple[Any, ...]:
 def test_windows_that_close_together_all_arrive() -> None:
     graph = Graph()
     stream = graph.stream(OUT, capacity=2, overflow="block")
-    graph.pipe(IN).window(width="10ns", out_of_orderness="1us", aggregate=sum_()).into(OUT)
+    graph.pipe(IN).tumbling_window("10ns", out_of_orderness="1us", aggregate=sum_()).into(OUT)
     for number in range(1, 9):
         graph.publish(IN, float(number), time=10 * number - 5)
     graph.publish(IN, 0.0, time=10_000)

@@ -26,7 +26,7 @@ def wait(state: KeyState[int], number: int) -> None:
 
 
 def sums(graph: Graph) -> Pipeline[Any]:
-    return graph.pipe(IN).window(width="1us", aggregate=sum_())
+    return graph.pipe(IN).tumbling_window("1us", aggregate=sum_())
 
 
 def sums_on_a_route(graph: Graph) -> Pipeline[Any]:
@@ -60,10 +60,10 @@ EARLIER: dict[str, tuple[Callable[[Graph], Pipeline[Any]], str]] = {
         'key "a" at time 11 is lost)',
     ),
     "aggregate": (
-        lambda graph: graph.pipe(IN).window(width="1us", aggregate=broken),
+        lambda graph: graph.pipe(IN).tumbling_window("1us", aggregate=broken),
         'key "a" at time 999 is lost)',
     ),
-    "session": (lambda graph: graph.pipe(IN).window(gap="1us").map(broken), "is lost)"),
+    "session": (lambda graph: graph.pipe(IN).session_window("1us").map(broken), "is lost)"),
     "expression": (lambda graph: sums(graph).map(value // 0), ""),
     "schema": (lambda graph: sums(graph).map(str), "is lost)"),
     "another pipeline": (lambda graph: sums_on_a_route(graph).map(broken), "broken"),
@@ -85,7 +85,7 @@ def test_an_event_is_charged_with_its_own_failure(at_once: bool) -> None:
         return graph.pipe(IN).process(lambda _, number: broken(number), 0)
 
     def before_a_window(graph: Graph) -> Pipeline[Any]:
-        return graph.pipe(IN).map(broken).window(width="1us", aggregate=sum_())
+        return graph.pipe(IN).map(broken).tumbling_window("1us", aggregate=sum_())
 
     for build in (in_process, before_a_window):
         assert charged(build, at_once=at_once)[0] == [True]

@@ -70,15 +70,15 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "hysteresis": lambda g: g.pipe(A).hysteresis(20.0, 60.0),
     "hysteresis_delay": lambda g: g.pipe(A).hysteresis(40.0, 60.0, high_for="2s", low_for="1s"),
     "interval_join": lambda g: g.pipe(A).interval_join(B, "5s"),
-    "join_latest": lambda g: g.pipe(A).join_latest(B, partition_by=True),
+    "join_latest": lambda g: g.pipe(A).join_latest(B, key_by=True),
     "key_results": lambda g: g.pipe(A).process(_add, 0, on_timer=lambda state: [state.value], expire="2s"),
-    "join_latest by a foreign key": lambda g: g.pipe(A).join_latest(B, partition_by=(value % 3, value % 3)),
+    "join_latest by a foreign key": lambda g: g.pipe(A).join_latest(B, key_by=(value % 3, value % 3)),
     "left_join": lambda g: g.pipe(A).interval_join(B, after="2s", missing="none"),
     "sort": lambda g: g.pipe(A).scan(sum_(), out_of_orderness="4s"),
-    "window_time of meters": lambda g: g.pipe(A).window(
-        width="2s", aggregate=(increase(), time_weighted_mean()), empty=True, expire="4s"
+    "window_time of meters": lambda g: g.pipe(A).tumbling_window(
+        "2s", aggregate=(increase(), time_weighted_mean()), empty=True, expire="4s"
     ),
-    "lookup_join": lambda g: g.pipe(A).lookup_join(B, missing="wait", wait=3.0, partition_by=True),
+    "lookup_join": lambda g: g.pipe(A).lookup_join(B, missing="wait", wait=3.0, key_by=True),
     "next_epoch": lambda g: g.pipe(A).stage(Stage("next_epoch", {"waiting_max": 9}, (Port(1, PULSE),))),
     "partition": lambda g: g.pipe(A).stage(Stage("partition", {"partitions": 3})),
     "quorum": lambda g: g.shapes.quorum([A, B], OUT, threshold=2, timeout=4.0, by="key"),
@@ -92,7 +92,7 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "shadow": lambda g: g.pipe(A).stage(
         Stage("shadow", SHADOW, (Port(1, B), Port(3, PULSE)), {"desired": SIDE})
     ),
-    "silent_for": lambda g: g.pipe(A).silent_for(1.5),
+    "silent_for": lambda g: g.pipe(A).silent_after(1.5),
     "start_with": lambda g: g.pipe(A).start_with(-1, -2),
     "switch": lambda g: g.pipe(GATE).switch({True: A, False: B}),
     "take": lambda g: g.pipe(A).take(15),
@@ -110,7 +110,7 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
             sides={"1": OUT},
         )
     ),
-    "first_result": lambda g: g.pipe(A).window(width="10ns", grace="20ns", aggregate=len).results("first"),
+    "first_result": lambda g: g.pipe(A).tumbling_window("10ns", grace="20ns", aggregate=len).results("first"),
     "throttle": lambda g: g.pipe(A).throttle(2.5),
     "tick by key": lambda g: g.pipe(A).stage(
         Stage("tick", {"wait": "by_key", "capacity": [5, 5], "by": [(value % 3).form] * 2}, (Port(1, B),)),
@@ -123,15 +123,13 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
         Stage("tick", {"wait": "zip", "capacity": [90, 90]}, (Port(1, B),)), SUM
     ),
     "watchdog": lambda g: g.watchdog(PULSE, OUT, after=1.5, pulse=1),
-    "window_count": lambda g: g.pipe(A).window(3),
-    "window_session": lambda g: g.pipe(A).window(gap="1s", aggregate=count()),
+    "window_count": lambda g: g.pipe(A).sliding_count_window(3),
+    "window_session": lambda g: g.pipe(A).session_window("1s", aggregate=count()),
     "inbox": lambda g: g.pipe(A).stage(
         Stage("inbox", {"direct": True, "tick": {"wait": "zip", "capacity": [90, 90]}}, (Port(1, B),)), SUM
     ),
-    "window_time": lambda g: g.pipe(A).window(width="7s", slide="3s", grace="9s"),
-    "window_time of aggregates": lambda g: g.pipe(A).window(
-        width="7s", slide="3s", aggregate=(mean(), top(2))
-    ),
+    "window_time": lambda g: g.pipe(A).hopping_window("7s", "3s", grace="9s"),
+    "window_time of aggregates": lambda g: g.pipe(A).hopping_window("7s", "3s", aggregate=(mean(), top(2))),
     "with_time": lambda g: g.pipe(A).scan(lambda total, item: total + item, 0, expire="3s"),
 }
 #: The tests of the mesh cover the announcer, which only a consumer has.

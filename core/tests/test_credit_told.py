@@ -53,8 +53,8 @@ def test_the_query_tells_the_credit_of_the_moment() -> None:
 
 def test_the_slots_of_a_window_are_credit_that_the_watermark_gives_back() -> None:
     graph = Graph()
-    graph.pipe(A).window(
-        width="10ns", watermark=MARKS, items_max=4, aggregate=math.fsum, event_time=lambda item: item
+    graph.pipe(A).tumbling_window(
+        "10ns", watermark=MARKS, items_max=4, aggregate=math.fsum, event_time=lambda item: item
     ).into(SUMS)
 
     def slots() -> tuple[str, int, int, int]:

@@ -41,7 +41,7 @@ def wired() -> tuple[Graph, LogClock]:
     graph.flow.retain(OUT, history=1000)
     graph.pipe(IN).debounce(1e-6).map(mean(3)).filter(value >= 0).into(OUT)
     windows = route("det", "test", "windows", schema=Schema.float())
-    graph.pipe(IN).window(width="5us", out_of_orderness="100ns", aggregate=sum_()).into(windows)
+    graph.pipe(IN).tumbling_window("5us", out_of_orderness="100ns", aggregate=sum_()).into(windows)
     return graph, clock
 
 

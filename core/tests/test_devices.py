@@ -38,7 +38,7 @@ TOTALS: dict[str, Callable[[Pipeline[float]], Pipeline[Any]]] = {
     "aggregate": lambda pipe: pipe.scan(sum_()),
     "function": lambda pipe: pipe.scan(lambda total, number: total + number, 0.0),
     "process": lambda pipe: pipe.process(_total, 0.0),
-    "window": lambda pipe: pipe.window(100, aggregate=sum_()),
+    "window": lambda pipe: pipe.sliding_count_window(100, aggregate=sum_()),
 }
 
 
@@ -120,7 +120,7 @@ def test_functions_get_both_parts() -> None:
         return [(state.device, state.key)]
 
     with Graph() as graph:
-        windows = graph.pipe(TAGS).window(width="1s", aggregate=sum_(), bounds=True)
+        windows = graph.pipe(TAGS).tumbling_window("1s", aggregate=sum_(), bounds=True)
         with graph.pipe(TAGS).process(parts, None).stream() as processed, windows.stream() as results:
             graph.publish(TAGS.of("a"), 1.0, key="load")
             graph.finish()
@@ -189,7 +189,7 @@ def test_a_trigger_applies_to_the_parts_that_it_lacks(
         pipe = graph.pipe(TAGS)
         stages: dict[str, Callable[[], Pipeline[Any]]] = {
             "sample": lambda: pipe.sample(trigger=LIMITS),
-            "window": lambda: pipe.window(5, trigger=LIMITS, aggregate=sum_()),
+            "window": lambda: pipe.sliding_count_window(5, trigger=LIMITS, aggregate=sum_()),
             "take_until": lambda: pipe.take_until(LIMITS),
             "switch": lambda: graph.pipe(LIMITS).switch({1.0: TAGS}),
         }

@@ -31,7 +31,7 @@ def test_a_long_table_is_cut_and_says_so() -> None:
 
 def test_a_window_shows_its_results_and_the_topology_shows_the_window() -> None:
     graph = Graph()
-    with graph.pipe(celsius).window(2, aggregate=mean()).into(means, name="smooth") as window:
+    with graph.pipe(celsius).sliding_count_window(2, aggregate=mean()).into(means, name="smooth") as window:
         graph.publish_many(celsius, [20.0, 21.0])
         assert "20.5" in shown(window)
         assert "smooth" in shown(graph.query("topology"))

@@ -27,7 +27,7 @@ STAGES: dict[str, tuple[Build, list[float]]] = {
     "hysteresis": (lambda pipe: pipe.hysteresis(0, 1, expire="10s").map(float), [1, 1]),
     "take": (lambda pipe: pipe.take(1, expire="10s"), [1, 1]),
     "take_until": (lambda pipe: pipe.take_until(TABLE, expire="10s"), [1]),
-    "window": (lambda pipe: pipe.window(5, aggregate=mf.sum_(), expire="10s"), [1, 2, 1]),
+    "window": (lambda pipe: pipe.sliding_count_window(5, aggregate=mf.sum_(), expire="10s"), [1, 2, 1]),
     "sample": (lambda pipe: pipe.sample(trigger=TABLE, expire="10s"), []),
     "reduce": (lambda pipe: pipe.reduce(mf.sum_(), trigger=TABLE, expire="10s"), []),
     "switch": (
@@ -35,10 +35,10 @@ STAGES: dict[str, tuple[Build, list[float]]] = {
         [7],
     ),
     "lookup_join": (lambda pipe: pipe.lookup_join(TABLE, max, expire="10s"), [7, 7]),
-    "lookup_join by": (lambda pipe: pipe.lookup_join(TABLE, max, partition_by=KEYS, expire="10s"), [7, 7]),
+    "lookup_join by": (lambda pipe: pipe.lookup_join(TABLE, max, key_by=KEYS, expire="10s"), [7, 7]),
     "join_latest": (lambda pipe: pipe.join_latest(TABLE, combine=max, expire="10s"), [7, 7]),
     "foreign key": (
-        lambda pipe: pipe.join_latest(TABLE, combine=max, partition_by=KEYS, expire="10s"),
+        lambda pipe: pipe.join_latest(TABLE, combine=max, key_by=KEYS, expire="10s"),
         [7, 7],
     ),
 }

@@ -63,7 +63,7 @@ def timed(app: Any) -> None:
 
 def rolled(app: Any) -> None:
     app.graph.pipe(READING).scan(lambda total, value: app.take(value) and total, 0.0).observe(app.take)
-    app.graph.pipe(READING).window(width="10ns", aggregate=app.take).observe(app.take)
+    app.graph.pipe(READING).tumbling_window("10ns", aggregate=app.take).observe(app.take)
 
 
 def tapped(app: Any) -> None:
@@ -202,14 +202,14 @@ def kept(build: Callable[[Graph, App], Any]) -> Callable[[Any], None]:
 @pytest.mark.parametrize(
     "build",
     [
-        lambda g, app: g.pipe(READING).map(lambda _: [app]).window(3).observe(id),
+        lambda g, app: g.pipe(READING).map(lambda _: [app]).sliding_count_window(3).observe(id),
         lambda g, app: (
             g.pipe(READING)
             .map(lambda _: [app])
-            .window(width="10ns", out_of_orderness="1000000000s")
+            .tumbling_window("10ns", out_of_orderness="1000000000s")
             .observe(id)
         ),
-        lambda g, app: g.pipe(READING).map(lambda _: [app]).window(gap="1000000000s").observe(id),
+        lambda g, app: g.pipe(READING).map(lambda _: [app]).session_window("1000000000s").observe(id),
         lambda g, app: g.pipe(READING).map(lambda _: {"app": app}).distinct().observe(id),
         lambda g, app: g.pipe(READING).map(lambda _: (1, [app])).debounce(3600).observe(id),
         lambda g, app: g.pipe(READING).map(lambda _: [app]).join_latest(OTHER).observe(id),
@@ -232,7 +232,7 @@ def test_what_operators_keep_is_shown_to_the_collector(build: Callable[[Graph, A
 def test_what_operators_keep_stays_while_the_graph_is_used() -> None:
     graph = Graph()
     seen = list[tuple[list[float], ...]]()
-    graph.pipe(READING).map(lambda value: [value]).window(100).observe(seen.append)
+    graph.pipe(READING).map(lambda value: [value]).sliding_count_window(100).observe(seen.append)
     for value in range(3000):
         graph.publish(READING, float(value))
         if value % 1000 == 950:

@@ -111,7 +111,7 @@ class Consumer:
 
 
 def sums(pipe: mf.Pipeline[Any, Any], width: str = "10s") -> mf.Pipeline[Any, Any]:
-    return pipe.window(width=width, aggregate=mf.sum_()).map(int)
+    return pipe.tumbling_window(width, aggregate=mf.sum_()).map(int)
 
 
 def totals(pipe: mf.Pipeline[int, Any], width: str = "1d") -> mf.Pipeline[Any, Any]:
@@ -134,7 +134,7 @@ def ring(state: KeyState[int]) -> Iterator[int]:
 
 TIMERS: dict[str, Build] = {
     "debounce": lambda pipe: pipe.debounce("10s"),
-    "session": lambda pipe: pipe.window(gap="10s", aggregate=max),
+    "session": lambda pipe: pipe.session_window("10s", aggregate=max),
     "process": lambda pipe: pipe.process(set_timer, 0, on_timer=ring),
     "sorted process": lambda pipe: pipe.process(set_timer, 0, on_timer=ring, out_of_orderness="1s"),
 }
@@ -231,7 +231,7 @@ def test_periods_are_shifted_if_one_has_ended_without_a_writer_that_returns(stag
 
 
 def increases(pipe: mf.Pipeline[Any, Any], **options: Any) -> mf.Pipeline[Any, Any]:
-    return pipe.window(width="10s", aggregate=increase(), **options).map(int)
+    return pipe.tumbling_window("10s", aggregate=increase(), **options).map(int)
 
 
 def test_a_meter_is_tainted_if_its_last_value_has_expired_without_a_writer_that_returns() -> None:
@@ -374,7 +374,9 @@ def test_a_roll_up_is_tainted_where_a_whole_window_is_missing() -> None:
 
 
 def test_a_filter_does_not_lose_the_taint_of_a_result_that_it_drops() -> None:
-    consumer = Consumer(lambda pipe: sums(pipe.window(2, aggregate=mf.sum_()).filter(mf.value > 2)))
+    consumer = Consumer(
+        lambda pipe: sums(pipe.sliding_count_window(2, aggregate=mf.sum_()).filter(mf.value > 2))
+    )
     consumer.report("a", 0, lost(1, 2))
     for at, value in ((10, 1), (11, 1), (12, 5), (20, 5), (30, 5)):
         consumer.publish("a", at, value)
@@ -513,7 +515,7 @@ def outage(since: int, until: int | None = None, key: str | None = None) -> Repo
 
 
 def held_mean(values: mf.Pipeline[Any, Any], width: str = "100s") -> mf.Pipeline[int, Any]:
-    return values.window(width=width, aggregate=time_weighted_mean()).map(round)
+    return values.tumbling_window(width, aggregate=time_weighted_mean()).map(round)
 
 
 @pytest.mark.parametrize("key", ["a", None])
@@ -530,7 +532,7 @@ def test_a_window_keeps_each_of_many_outages_until_it_is_final(key: str | None) 
 
 
 def test_the_result_of_a_window_does_not_end_the_outage_that_it_is_in() -> None:
-    consumer = Consumer(lambda values: held_mean(values.window(width="10s", aggregate=mf.mean())))
+    consumer = Consumer(lambda values: held_mean(values.tumbling_window("10s", aggregate=mf.mean())))
     consumer.publish("a", 0, 100)
     consumer.report("a", 5, outage(5))
     consumer.clock("a", 50)
@@ -554,7 +556,7 @@ def test_the_outages_of_one_device_do_not_delay_the_alarm_of_a_total() -> None:
     consumer = Consumer(
         lambda values: (
             values.key_by(lambda _: "all")
-            .window(width="10s", aggregate=mf.mean())
+            .tumbling_window("10s", aggregate=mf.mean())
             .hysteresis(1, 2, high_for="30s")
             .map(int)
         )
@@ -579,7 +581,7 @@ def test_a_state_from_before_a_filter_knew_outages_is_restored() -> None:
 
 
 def test_an_outage_loses_no_consumption() -> None:
-    consumer = Consumer(lambda values: values.window(width="100s", aggregate=increase()).map(int))
+    consumer = Consumer(lambda values: values.tumbling_window("100s", aggregate=increase()).map(int))
     consumer.publish("a", 0, 10)
     consumer.report("a", 10, outage(10, 150))
     consumer.publish("a", 150, 70)

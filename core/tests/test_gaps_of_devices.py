@@ -89,7 +89,7 @@ class Consumer:
 
 
 def sums(pipe: mf.Pipeline[Any, Any], width: str = "10s") -> mf.Pipeline[Any, Any]:
-    return pipe.window(width=width, aggregate=mf.sum_()).map(int)
+    return pipe.tumbling_window(width, aggregate=mf.sum_()).map(int)
 
 
 def totals(pipe: mf.Pipeline[Any, Any], width: str = "10s") -> mf.Pipeline[Any, Any]:
@@ -155,7 +155,7 @@ def test_gaps_end_with_the_retirement(stage: str, flood: str) -> None:
 
 
 def test_a_gap_in_a_table_ends_with_the_retirement() -> None:
-    consumer = Consumer(lambda pipe: pipe.join_latest(TABLE, combine=max, partition_by=False))
+    consumer = Consumer(lambda pipe: pipe.join_latest(TABLE, combine=max, key_by=False))
     consumer.flood(1, 1, r=TABLE)
     consumer.publish(0, r=TABLE)
     consumer.publish(1)

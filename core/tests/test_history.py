@@ -218,7 +218,7 @@ def test_timers_fire_as_they_did_without_any_waiting() -> None:
 
 def test_the_last_windows_close() -> None:
     def add_up(graph: mf.Graph) -> None:
-        graph.pipe(SPEEDS).window(width="1h", aggregate=mf.sum_()).into(FAST)
+        graph.pipe(SPEEDS).tumbling_window("1h", aggregate=mf.sum_()).into(FAST)
 
     sums = speeds(("a", 1, 1.0), ("b", 2, 2.0), ("a", 3, 3.0), ("a", 7000, 5.0)).through(add_up)[FAST]
     assert sorted((event.device, event.value) for event in sums) == [("a", 4.0), ("a", 5.0), ("b", 2.0)]

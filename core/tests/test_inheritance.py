@@ -64,7 +64,7 @@ def test_a_taint_bound_applies_to_the_taints_of_an_old_parent() -> None:
 
 def test_an_event_that_would_inherit_too_many_labels_keeps_its_own_and_is_tainted() -> None:
     with mf.Graph() as graph:
-        graph.pipe(FRAMES).window(70, aggregate=mf.count(), full_only=True).into(RESULTS)
+        graph.pipe(FRAMES).sliding_count_window(70, aggregate=mf.count(), full_only=True).into(RESULTS)
         frames = [graph.publish(FRAMES, 0, labels=[f"person-{number}"]) for number in range(70)]
         window = graph.latest(RESULTS)
         published = graph.publish(RESULTS, 1, parents=frames, labels=["own"])

@@ -79,7 +79,7 @@ def test_join_latest_by_key_and_of_three() -> None:
     graph = Graph()
     rows = route("join", "test", "rows", schema=Schema.of(dict[str, int], name="rows"))
     seen: list[Any] = []
-    keyed = graph.pipe(rows, replay_latest=True).join_latest(LEFT, partition_by=(field("who"), value % 2))
+    keyed = graph.pipe(rows, replay_latest=True).join_latest(LEFT, key_by=(field("who"), value % 2))
     keyed.map(value[0]["x"] + value[1]).observe(seen.append)
     graph.publish(rows, {"who": 1, "x": 5})
     graph.publish(LEFT, 2)
@@ -274,14 +274,12 @@ JOINS: dict[str, Callable[[Graph], object]] = {
         .into(OUT)
     ),
     "interval by key": lambda graph: (
-        graph.pipe(LEFT).interval_join(RIGHT, "5ns", SUM, partition_by=BY_KEY).into(OUT)
+        graph.pipe(LEFT).interval_join(RIGHT, "5ns", SUM, key_by=BY_KEY).into(OUT)
     ),
     "latest": lambda graph: graph.pipe(LEFT).join_latest(RIGHT, combine=SUM).into(OUT),
-    "latest by key": lambda graph: (
-        graph.pipe(LEFT).join_latest(RIGHT, combine=SUM, partition_by=BY_KEY).into(OUT)
-    ),
+    "latest by key": lambda graph: graph.pipe(LEFT).join_latest(RIGHT, combine=SUM, key_by=BY_KEY).into(OUT),
     "lookup": lambda graph: graph.pipe(LEFT).lookup_join(RIGHT, SUM).into(OUT),
-    "lookup by key": lambda graph: graph.pipe(LEFT).lookup_join(RIGHT, SUM, partition_by=BY_KEY).into(OUT),
+    "lookup by key": lambda graph: graph.pipe(LEFT).lookup_join(RIGHT, SUM, key_by=BY_KEY).into(OUT),
     "planned interval": planned(JoinInput(LEFT), JoinInput(RIGHT), "5ns"),
     "planned latest": planned(JoinInput(LEFT), JoinInput(RIGHT, bounded=True)),
     "planned lookup": planned(JoinInput(LEFT), JoinInput(RIGHT, materialized=True)),
@@ -305,7 +303,7 @@ def test_streams_without_keys_are_joined(join: str) -> None:
 
 def test_no_row_refers_to_one_without_a_key_in_a_foreign_key_join() -> None:
     graph = Graph()
-    installed = graph.pipe(LEFT).join_latest(RIGHT, partition_by=(value, mf.key)).install()
+    installed = graph.pipe(LEFT).join_latest(RIGHT, key_by=(value, mf.key)).install()
     graph.publish(RIGHT, 1)
     graph.publish(LEFT, 1)
     assert (installed.describe().emitted, installed.describe().failed) == (0, 0)
@@ -427,7 +425,7 @@ def test_an_interval_join_by_the_key_alone_ignores_devices() -> None:
     graph = Graph()
     orders, items = route("shop/web/orders", str), route("{store}/web/items", str)
     pairs: list[tuple[str, str]] = []
-    graph.pipe(orders).interval_join(items, "3s", partition_by=(mf.key, mf.key)).observe(pairs.append)
+    graph.pipe(orders).interval_join(items, "3s", key_by=(mf.key, mf.key)).observe(pairs.append)
     graph.publish(orders, "order", key="1")
     graph.publish(items.of("north"), "item", key="1")
     assert pairs == [("order", "item")]

@@ -20,7 +20,7 @@ STAGES: dict[str, Callable[[Pipeline[int]], Pipeline[Any]]] = {
     "debounce": lambda pipe: pipe.debounce("3s"),
     "sample": lambda pipe: pipe.sample("4s"),
     "coalesce": lambda pipe: pipe.coalesce_latest("4s"),
-    "silent_for": lambda pipe: pipe.silent_for("3s"),
+    "silent_for": lambda pipe: pipe.silent_after("3s"),
     "take": lambda pipe: pipe.take(2),
     "scan": lambda pipe: pipe.scan(lambda total, number: total + number, 0),
     "scan with a result": lambda pipe: pipe.scan(
@@ -59,7 +59,7 @@ def test_a_key_has_the_results_that_it_would_have_alone(stage: str) -> None:
 def test_silence_is_reported_once_with_its_time_and_then_needs_no_state() -> None:
     clock = ManualClock(10**18)
     with Graph(clock=clock) as graph:
-        operator = graph.pipe(IN).silent_for("30s").into(OUT)
+        operator = graph.pipe(IN).silent_after("30s").into(OUT)
         graph.publish_many(IN, [1, 2], keys=["a", "a"])
         for _ in range(3):
             clock.advance(45)
@@ -74,7 +74,7 @@ def test_silence_is_reported_once_with_its_time_and_then_needs_no_state() -> Non
 def test_no_key_is_evicted_by_default() -> None:
     keys = [str(number) for number in range(70_000)]
     with Graph() as graph:
-        graph.pipe(IN).lookup_join(OTHER, value[1], partition_by=True).scan(sum_()).into(OUT)
+        graph.pipe(IN).lookup_join(OTHER, value[1], key_by=True).scan(sum_()).into(OUT)
         for source in (OTHER, IN):
             graph.publish_many(source, [1] * len(keys), keys=keys)
         graph.publish(IN, 1, key="0")
@@ -168,7 +168,7 @@ def test_timers_and_the_windows_behind_them_follow_events_that_a_filter_drops() 
     counts: list[int] = []
     with Graph() as graph:
         reports = graph.pipe(IN).filter(value > 0).process(add, 0, on_timer=report)
-        reports.window(width="1s", aggregate=count()).observe(counts.append)
+        reports.tumbling_window("1s", aggregate=count()).observe(counts.append)
         graph.publish_many(IN, [1, 0], times=[5, 2 * 10**9])
     assert counts == [1]
 

@@ -42,17 +42,19 @@ STAGES: dict[str, Build] = {
     "sample by a trigger": lambda first, second: first.sample(trigger=second),
     "scan": lambda first, _: first.scan(lambda total, number: total + number, 0),
     "scan of an aggregate": lambda first, _: first.scan(sum_()),
-    "silent_for": lambda first, _: first.silent_for(2.5),
+    "silent_for": lambda first, _: first.silent_after(2.5),
     "switch": lambda first, second: first.map(value % 2).switch({0: second}),
     "switch with replay": lambda first, second: first.map(value % 2).switch({0: second}, replay_latest=True),
     "take": lambda first, _: first.take(2),
     "take_until": lambda first, second: first.take_until(second),
     "throttle": lambda first, _: first.throttle(4.5),
-    "count window": lambda first, _: first.window(2),
-    "count window with a trigger": lambda first, second: first.window(3, trigger=second, flush=True),
-    "time window": lambda first, _: first.window(width="10s"),
-    "calendar window": lambda first, _: first.window(every="1d"),
-    "session window": lambda first, _: first.window(gap="4s"),
+    "count window": lambda first, _: first.sliding_count_window(2),
+    "count window with a trigger": lambda first, second: first.sliding_count_window(
+        3, trigger=second, flush=True
+    ),
+    "time window": lambda first, _: first.tumbling_window("10s"),
+    "calendar window": lambda first, _: first.calendar_window("1d"),
+    "session window": lambda first, _: first.session_window("4s"),
 }
 
 
@@ -166,7 +168,7 @@ def test_one_cause_that_changes_two_keys_of_a_join_gives_a_result_for_each() -> 
 
 def test_a_join_can_ignore_keys() -> None:
     with Graph() as graph:
-        found = observed(graph, graph.pipe(FIRST).lookup_join(SECOND, partition_by=False))
+        found = observed(graph, graph.pipe(FIRST).lookup_join(SECOND, key_by=False))
         graph.publish(SECOND, 9, key="limit")
         graph.publish(FIRST, 1, key="load")
     assert found == [("load", "(1, 9)")]

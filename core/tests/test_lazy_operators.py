@@ -85,7 +85,7 @@ def test_a_function_fetches_only_the_payloads_that_reach_it() -> None:
         results: list[object] = []
         chosen = graph.pipe(RAW).filter(event_labels.contains("motion"))
         chosen.map(bytes.upper).observe(results.append)
-        chosen.window(2).observe(results.append)
+        chosen.sliding_count_window(2).observe(results.append)
         for pixels, labels in ((b"a", ["motion"]), (b"b", []), (b"c", ["day", "motion"])):
             graph.payloads.publish_value(RAW, pixels, labels=labels)
         assert results == [b"A", (b"a",), b"C", (b"a", b"c")]

@@ -32,7 +32,7 @@ def results_of(build: Build, readings: Sequence[tuple[int, float]]) -> list[Any]
 
 def test_a_known_key_has_empty_windows_until_it_expires() -> None:
     def counts(values: mf.Pipeline[float]) -> mf.Pipeline[int]:
-        return values.window(width="1m", aggregate=mf.count(), empty=True, expire="3m")
+        return values.tumbling_window("1m", aggregate=mf.count(), empty=True, expire="3m")
 
     assert results_of(counts, [(10, 1), (70, 1), (250, 1), (3000, 1)]) == [1, 1, 0, 0, 1, 0, 0, 0, 1]
 
@@ -40,14 +40,14 @@ def test_a_known_key_has_empty_windows_until_it_expires() -> None:
 def test_an_empty_window_has_neutral_results_and_the_last_value_of_a_meter() -> None:
     aggregates = (mf.count(), mf.sum_(), increase(), time_weighted_mean(), mf.mean())
     _, empty, _ = results_of(
-        lambda values: values.window(width="1m", aggregate=aggregates, empty=True), [(0, 4), (130, 6)]
+        lambda values: values.tumbling_window("1m", aggregate=aggregates, empty=True), [(0, 4), (130, 6)]
     )
     assert empty[:4] == (0, 0, 0, 4) and math.isnan(empty[4])
 
 
 def test_the_increases_of_windows_add_up_across_gaps_resets_and_missing_values() -> None:
     readings = [(0, 100), (50, 103), (70, math.nan), (130, 110), (140, 2), (4000, 5)]
-    assert results_of(lambda values: values.window(width="1m", aggregate=increase()), readings) == [
+    assert results_of(lambda values: values.tumbling_window("1m", aggregate=increase()), readings) == [
         3,
         0,
         9,
@@ -69,7 +69,7 @@ def test_a_value_without_a_match_counts_in_the_window_of_its_own_time() -> None:
     counts: list[int] = []
     with mf.Graph() as graph:
         joined = graph.pipe(IN).interval_join(OTHER, "20s", missing="none")
-        joined.window(width="1m", aggregate=mf.count()).observe(counts.append)
+        joined.tumbling_window("1m", aggregate=mf.count()).observe(counts.append)
         for second in (10, 50, 65, 75, 85, 300):
             graph.publish(IN, 1.0, key="a", time=second * S)
             graph.publish(OTHER, 1.0, key="b", time=second * S)
@@ -80,7 +80,7 @@ def test_a_window_waits_for_the_values_without_a_match_while_the_other_input_is_
     counts: list[int] = []
     with mf.Graph() as graph:
         joined = graph.pipe(IN).interval_join(OTHER, "1s", missing="none")
-        joined.window(width="1m", aggregate=mf.count()).observe(counts.append)
+        joined.tumbling_window("1m", aggregate=mf.count()).observe(counts.append)
         graph.publish(OTHER, 1.0, key="b", time=30 * S)
         for second in (10, 20, 50, 70, 200):
             graph.publish(IN, 1.0, key="a", time=second * S)
@@ -104,11 +104,11 @@ def test_a_value_without_a_match_is_emitted_when_its_interval_has_passed() -> No
 @pytest.mark.parametrize(
     ("build", "reason"),
     [
-        (lambda values: values.window(3, aggregate=increase()), "window of event time"),
+        (lambda values: values.sliding_count_window(3, aggregate=increase()), "window of event time"),
         (lambda values: values.scan(time_weighted_mean()), "needs a window"),
-        (lambda values: values.window(width="1s", slide="2s", aggregate=increase()), "without gaps"),
-        (lambda values: values.window(gap="1s", empty=True), "does not use `empty`"),
-        (lambda values: values.window(width="1s", empty=True, expire="30d"), "at most 100000"),
+        (lambda values: values.hopping_window("1s", "2s", aggregate=increase()), "without gaps"),
+        (lambda values: values.session_window("1s", empty=True), "does not use `empty`"),
+        (lambda values: values.tumbling_window("1s", empty=True, expire="30d"), "at most 100000"),
     ],
 )
 def test_a_combination_without_a_meaning_is_rejected(build: Build, reason: str) -> None:

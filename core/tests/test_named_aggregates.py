@@ -48,7 +48,7 @@ def test_they_fill_a_record(kind: Any) -> None:
     seen: list[Any] = []
     with mf.Graph() as graph:
         graph.observe(hours, lambda event: seen.append(event.value))
-        graph.pipe(CELSIUS).window(width="1h", aggregate={"mean": mf.mean(), "max": mf.max_()}).filter(
+        graph.pipe(CELSIUS).tumbling_window("1h", aggregate={"mean": mf.mean(), "max": mf.max_()}).filter(
             bool
         ).into(hours)
         graph.publish_many(CELSIUS, [80.0, 90.0], times=[1, 2])
@@ -67,4 +67,6 @@ def test_they_fill_a_record(kind: Any) -> None:
 )
 def test_another_type_is_rejected_at_once(kind: Any, name: str, why: str) -> None:
     with mf.Graph() as graph, pytest.raises(WiringError, match=why):
-        graph.pipe(CELSIUS).window(2, aggregate={name: mf.mean()}).into(mf.route("plant/kiln/hours", kind))
+        graph.pipe(CELSIUS).sliding_count_window(2, aggregate={name: mf.mean()}).into(
+            mf.route("plant/kiln/hours", kind)
+        )

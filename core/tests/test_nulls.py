@@ -8,12 +8,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from operator import methodcaller
+from functools import partial
 from typing import Any, TypedDict
 
 import pytest
 
 import meshfold as mf
+from core.tests.window_kinds import windowed
 from meshfold.core import ema, expression, first, increase, last, struct, time_weighted_mean
 from meshfold.core.errors import WiringError
 from meshfold.core.sensors import ChangeFilter, ThresholdFilter
@@ -93,7 +94,7 @@ def test_first_and_last_take_any_type_and_the_mean_of_a_bool_is_a_duty_cycle() -
         mf.sum_(of=running),
     )
     (found,) = results(
-        Machine, machines, lambda pipe: pipe.window(width="1m", aggregate=aggregates), step_s=45
+        Machine, machines, lambda pipe: pipe.tumbling_window("1m", aggregate=aggregates), step_s=45
     )
     assert found == ("jammed", False, machines[0], 0.75, 1)
     assert found[1] is False
@@ -109,7 +110,7 @@ def test_first_and_last_of_mixed_types_skip_null(kind: Any, place: int) -> None:
     expected = [end_of(values[max(0, end - 3) : end]) for end in range(1, len(values) + 3)]
     hopping: dict[str, Any] = {"width": "3s", "slide": "1s"}
     for extent, count in ((hopping, len(expected)), ({"size": 3}, len(values))):
-        found = results(Any, values, methodcaller("window", aggregate=kind(), **extent))
+        found = results(Any, values, partial(windowed, aggregate=kind(), **extent))
         assert found == expected[:count]
 
 
@@ -155,13 +156,13 @@ def test_a_rolling_aggregate_leaves_null_out(aggregate: Any, expected: list[Any]
 def test_meters_continue_from_the_last_number() -> None:
     meters = (increase(), time_weighted_mean())
     values = [None, None, 2.0, None, None, 4.0]
-    found = results(float | None, values, lambda pipe: pipe.window(width="2s", aggregate=meters))
+    found = results(float | None, values, lambda pipe: pipe.tumbling_window("2s", aggregate=meters))
     assert found == [(None, None), (0.0, 2.0), (2.0, 3.0)]
 
 
 def test_an_empty_window_has_a_null_mean_in_a_record() -> None:
     def build(pipe: mf.Pipeline[Any, Any]) -> mf.Pipeline[Any, Any]:
-        return pipe.window(width="5s", aggregate=SUMMARY, empty=True, expire="5s")
+        return pipe.tumbling_window("5s", aggregate=SUMMARY, empty=True, expire="5s")
 
     found = results(float, [2.0, 3.0], build, Summary, step_s=10)
     assert found == [Summary(1, 2.0), Summary(0, None), Summary(1, 3.0)]
@@ -184,7 +185,7 @@ def test_a_row_that_refers_to_null_has_no_partner() -> None:
     rows, table = (mf.route(f"site/line/{name}", Machine) for name in ("rows", "table"))
     seen: list[Any] = []
     with mf.Graph() as graph:
-        graph.pipe(rows).join_latest(table, combine=mf.field(1, "state"), partition_by=(LOAD, LOAD)).observe(
+        graph.pipe(rows).join_latest(table, combine=mf.field(1, "state"), key_by=(LOAD, LOAD)).observe(
             seen.append
         )
         graph.publish_many(table, [Machine("of null"), Machine("old", load=1.0)])
@@ -203,15 +204,15 @@ def test_a_missing_value_changes_no_state_and_cancels_no_delay(kind: Any, missin
 
 
 IMPOSSIBLE: dict[str, tuple[Build, Any]] = {
-    "mean needs a number": (lambda pipe: pipe.window(3, aggregate=mf.mean(of=STATE)), None),
+    "mean needs a number": (lambda pipe: pipe.sliding_count_window(3, aggregate=mf.mean(of=STATE)), None),
     "value is declared as a record": (lambda pipe: pipe.scan(mf.sum_()), None),
     "hysteresis needs a number": (lambda pipe: pipe.hysteresis(0, 1, of=STATE, high_for="1s"), None),
     "filter needs a bool": (lambda pipe: pipe.filter(LOAD), None),
     "a number and a string": (lambda pipe: pipe.filter(STATE > 3), None),
-    "is a string, but a number": (lambda pipe: pipe.window(3, aggregate=last(of=STATE)), float),
+    "is a string, but a number": (lambda pipe: pipe.sliding_count_window(3, aggregate=last(of=STATE)), float),
     "the result can be null": (lambda pipe: pipe.map(LOAD > 3), bool),
     "mean of the result can be null": (
-        lambda pipe: pipe.map(LOAD).window(3, aggregate=SUMMARY),
+        lambda pipe: pipe.map(LOAD).sliding_count_window(3, aggregate=SUMMARY),
         StrictSummary,
     ),
     "field mean .* can be null": (lambda pipe: pipe.map(struct(n=1, mean=LOAD / 2)), StrictSummary),
@@ -235,6 +236,6 @@ WITHOUT_NULLS: list[Build] = [
 def test_a_field_need_not_be_optional_once_its_nulls_are_removed(build: Build) -> None:
     machines = [Machine(), Machine(load=2.0)]
     summaries = results(
-        Machine, machines, lambda pipe: build(pipe).window(width="1m", aggregate=SUMMARY), StrictSummary
+        Machine, machines, lambda pipe: build(pipe).tumbling_window("1m", aggregate=SUMMARY), StrictSummary
     )
     assert [summary.mean for summary in summaries] == [2.0]

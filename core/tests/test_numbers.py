@@ -143,7 +143,9 @@ def test_an_aggregate_depends_on_the_values_in_its_window_alone(
     source: Any = INTS if isinstance(items[0], int) else FLOATS
     kind = KINDS[what]
     rolling = results(source, items, lambda pipe: pipe.map(kind(size)), at_once=at_once)
-    windows = results(source, items, lambda pipe: pipe.window(size, aggregate=kind()), at_once=at_once)
+    windows = results(
+        source, items, lambda pipe: pipe.sliding_count_window(size, aggregate=kind()), at_once=at_once
+    )
     window: deque[Any] = deque(maxlen=size)
     for item, found, again in zip(items, rolling, windows, strict=True):
         window.append(item)
@@ -260,7 +262,7 @@ def test_no_sum_or_square_on_the_way_leaves_the_range_of_floats(unit: float, siz
             graph = Graph()
             seen = list[float]()
             graph.pipe(FLOATS).map(kind(size)).observe(seen.append)
-            graph.pipe(FLOATS).window(3, full_only=True, aggregate=kind()).observe(seen.append)
+            graph.pipe(FLOATS).sliding_count_window(3, full_only=True, aggregate=kind()).observe(seen.append)
             for number in numbers:
                 graph.publish(FLOATS, number)
             expected = float(reference([Fraction(number) for number in numbers]))

@@ -109,11 +109,11 @@ def test_setting_the_wall_clock_changes_no_duration(kind: str, hours: int) -> No
 
 
 ON_EVENT_TIME: dict[str, Any] = {
-    "windows": lambda graph: graph.pipe(IN).window(width="1s", aggregate=count()).into(OUT),
+    "windows": lambda graph: graph.pipe(IN).tumbling_window("1s", aggregate=count()).into(OUT),
     "windows that slide": lambda graph: (
-        graph.pipe(IN).window(width="2s", slide="1s", out_of_orderness="1s", aggregate=count()).into(OUT)
+        graph.pipe(IN).hopping_window("2s", "1s", out_of_orderness="1s", aggregate=count()).into(OUT)
     ),
-    "sessions": lambda graph: graph.pipe(IN).window(gap="1s", aggregate=count()).into(OUT),
+    "sessions": lambda graph: graph.pipe(IN).session_window("1s", aggregate=count()).into(OUT),
     "interval join": lambda graph: (
         graph.pipe(IN).interval_join(IN, "500ms", lambda a, b: a + b, unsafe_cross=True).into(OUT)
     ),
@@ -174,7 +174,7 @@ def test_event_time_begins_anew_when_the_clock_was_set_back_between_two_lives(na
 def test_times_that_are_not_those_of_this_clock_do_not_begin_anew_with_it() -> None:
     graph, clock = timed()
     clock.set_wall(10**18)
-    operator = graph.pipe(IN).window(width="1s", aggregate=count()).into(OUT)
+    operator = graph.pipe(IN).tumbling_window("1s", aggregate=count()).into(OUT)
     graph.flow.retain(OUT, history=100)
     # Another clock was right all along.
     for second in range(10):

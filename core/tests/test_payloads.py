@@ -79,7 +79,7 @@ def test_a_function_never_gets_none_for_a_payload_that_is_not_here() -> None:
     graph.pipe(CLOUD).peek(got.append).into(copy, name="called")
     graph.pipe(CLOUD).observe(got.append, name="observed")
     graph.pipe(CLOUD).filter(value != "x").into(copy, name="expression")
-    graph.pipe(CLOUD).window(2).observe(got.append, name="window")
+    graph.pipe(CLOUD).sliding_count_window(2).observe(got.append, name="window")
     lost = Graph(name="other").payloads.publish(CLOUD, LazyPayloadSource(Disk()))
     push_events(graph, CLOUD, [lost])
     assert got == []

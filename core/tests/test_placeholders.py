@@ -54,7 +54,7 @@ def test_events_keep_their_id_and_key_and_get_the_name_as_their_device() -> None
 def test_operators_keep_the_routes_apart_however_events_are_published() -> None:
     totals: list[tuple[str | None, float]] = []
     with Graph() as graph:
-        graph.pipe(SPEEDS).window(4, full_only=True, aggregate=sum_()).into(TOTALS)
+        graph.pipe(SPEEDS).sliding_count_window(4, full_only=True, aggregate=sum_()).into(TOTALS)
         graph.observe(TOTALS, lambda event: totals.append((event.device, event.value)))
         graph.publish_many(SPEEDS.of("a"), [1.0, 1.0])
         for _ in range(4):

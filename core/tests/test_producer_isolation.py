@@ -65,7 +65,7 @@ class Reader:
 
 
 def counted(values: mf.Pipeline[Any], **options: Any) -> mf.Pipeline[Any]:
-    return values.window(width="10s", aggregate=mf.count(), idle="10s", **options)
+    return values.tumbling_window("10s", aggregate=mf.count(), idle="10s", **options)
 
 
 def merged(graph: mf.Graph) -> mf.Pipeline[Any]:
@@ -99,7 +99,7 @@ OPERATORS: dict[str, Callable[[mf.Graph], mf.Pipeline[Any]]] = {
     "ahead_max": lambda graph: counted(graph.pipe(IN), ahead_max="5s"),
     "filter": lambda graph: counted(graph.pipe(IN).filter(mf.value > 0)),
     "two windows": lambda graph: counted(counted(graph.pipe(IN))),
-    "session": lambda graph: graph.pipe(IN).window(gap="1s", aggregate=mf.count(), idle="10s"),
+    "session": lambda graph: graph.pipe(IN).session_window("1s", aggregate=mf.count(), idle="10s"),
     "process": lambda graph: graph.pipe(IN).process(count_until_timer, (), on_timer=emit_count, idle="10s"),
     "join": lambda graph: counted(graph.pipe(IN).interval_join(IN, "1s", idle="10s")),
     "merged": merged,
@@ -291,8 +291,8 @@ def test_invented_keys_do_not_make_a_stage_pass_a_value_of_another_producer_agai
 
 
 BUFFERS: dict[str, Callable[[mf.Graph], mf.Pipeline[Any]]] = {
-    "window": lambda graph: graph.pipe(IN).window(width="10s", aggregate=len, items_max=10),
-    "session": lambda graph: graph.pipe(IN).window(gap="10s", aggregate=len, items_max=10),
+    "window": lambda graph: graph.pipe(IN).tumbling_window("10s", aggregate=len, items_max=10),
+    "session": lambda graph: graph.pipe(IN).session_window("10s", aggregate=len, items_max=10),
     "join": lambda graph: graph.pipe(IN).interval_join(OTHER, "1s", min, items_max=10),
 }
 

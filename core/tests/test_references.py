@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from core.tests.references import Entry, IntervalJoin, Latest, Lookup, Rolling, Sessions, Windows
+from core.tests.window_kinds import windowed
 from meshfold.core import Event, Graph, ManualClock, Operator, Schema, count, max_, mean, min_, route, sum_
 
 pytestmark = pytest.mark.slow
@@ -180,7 +181,7 @@ def compare(random: Random, extent: dict[str, str], make: Callable[..., Windows 
     options |= (
         {"watermark": MARKS} if out_of_orderness is None else {"out_of_orderness": f"{out_of_orderness}ns"}
     )
-    reader = Reader(random, results_into(lambda graph: graph.pipe(LEFT).window(**options), schema))
+    reader = Reader(random, results_into(lambda graph: windowed(graph.pipe(LEFT), **options), schema))
     reference = make(grace=grace, out_of_orderness=out_of_orderness, result=result)
 
     def told(mark: int) -> None:
@@ -210,18 +211,16 @@ def joins(random: Random) -> None:
             "late": LATE,
             "unsafe_cross": False,
         }
-        keyed = {"partition_by": None}
+        keyed = {"key_by": None}
         build = observed(
             lambda graph: graph.pipe(SIDES[0]).interval_join(SIDES[1], f"{within}ns", **options, **keyed)
         )
         reference: Any = IntervalJoin(within, grace + out_of_orderness, late)
     elif kind == "latest":
-        build = observed(lambda graph: graph.pipe(LEFT).join_latest(SIDES[1], partition_by=True))
+        build = observed(lambda graph: graph.pipe(LEFT).join_latest(SIDES[1], key_by=True))
         reference = Latest()
     else:
-        build = observed(
-            lambda graph: graph.pipe(LEFT).lookup_join(SIDES[1], missing="none", partition_by=True)
-        )
+        build = observed(lambda graph: graph.pipe(LEFT).lookup_join(SIDES[1], missing="none", key_by=True))
         reference = Lookup()
     reader = Reader(random, build)
 
@@ -247,7 +246,9 @@ def rolling(random: Random) -> None:
     size = random.randint(1, 8)
     keys_max = random.choice([2, 3, 100])
     aggregate, result = random.choice(AGGREGATES)
-    build = observed(lambda graph: graph.pipe(LEFT).window(size, aggregate=aggregate, keys_max=keys_max))
+    build = observed(
+        lambda graph: graph.pipe(LEFT).sliding_count_window(size, aggregate=aggregate, keys_max=keys_max)
+    )
     reader = Reader(random, build)
     reference = Rolling(size, keys_max, result)
     play(random, reader, lambda entry, _: reference.take(entry))

@@ -51,7 +51,7 @@ def mailbox(graph: Graph, source: Route[float], sink: Route[float]) -> object:
 
 
 def windowed(graph: Graph, source: Route[float], sink: Route[float]) -> object:
-    return graph.pipe(source).window(2, aggregate=mean()).into(sink)
+    return graph.pipe(source).sliding_count_window(2, aggregate=mean()).into(sink)
 
 
 #: One hop of each kind: installs it from one route to another.

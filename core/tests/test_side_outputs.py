@@ -53,7 +53,7 @@ def collect(graph: Graph, source: Route[Any]) -> list[Any]:
 @each_way
 def test_late_records_of_a_window_keep_their_key_and_time(publish: Publish) -> None:
     with Graph() as graph, graph.stream(SIDE) as late:
-        graph.pipe(SOURCE).window(width="1us", aggregate=count(), late=SIDE).into(COUNTS)
+        graph.pipe(SOURCE).tumbling_window("1us", aggregate=count(), late=SIDE).into(COUNTS)
         publish(graph, SOURCE, BATCHES)
         events = [(event.value, event.key, event.time) for event in late.blocking(0)]
         assert events == [(Batch(3), "kiln", 600), (Batch(4), "kiln", 700)]
@@ -64,7 +64,7 @@ def test_late_records_of_a_window_keep_their_key_and_time(publish: Publish) -> N
 def test_records_that_a_function_made_reach_the_late_route(publish: Publish) -> None:
     with Graph() as graph:
         late = collect(graph, SIDE)
-        graph.pipe(NUMBERS).map(Batch).window(width="1us", aggregate=count(), late=SIDE).into(COUNTS)
+        graph.pipe(NUMBERS).map(Batch).tumbling_window("1us", aggregate=count(), late=SIDE).into(COUNTS)
         publish(graph, NUMBERS, [1, 2, 3, 4])
         assert late == LATE
 
@@ -131,7 +131,7 @@ def test_a_late_value_of_another_type_fails_alone_and_names_the_route(publish: P
         return Batch(number) if number == 3 else number
 
     with Graph() as graph, graph.stream(COUNTS) as late:
-        graph.pipe(NUMBERS).map(spoil).window(width="1us", aggregate=count(), late=COUNTS).into(
+        graph.pipe(NUMBERS).map(spoil).tumbling_window("1us", aggregate=count(), late=COUNTS).into(
             route("plant", "kiln", "windows", schema=Schema.int())
         )
         publish(graph, NUMBERS, [1, 2, 3, 4])

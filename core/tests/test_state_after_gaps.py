@@ -18,8 +18,8 @@ STAGES: dict[str, Build] = {
     "take": lambda pipe: pipe.take(4),
     "take_until": lambda pipe: pipe.take_until(TABLE),
     "join_latest": lambda pipe: pipe.join_latest(TABLE, combine=PAIR),
-    "join without keys": lambda pipe: pipe.join_latest(TABLE, combine=PAIR, partition_by=False),
-    "foreign-key join": lambda pipe: pipe.join_latest(TABLE, combine=PAIR, partition_by=(mf.key, mf.key)),
+    "join without keys": lambda pipe: pipe.join_latest(TABLE, combine=PAIR, key_by=False),
+    "foreign-key join": lambda pipe: pipe.join_latest(TABLE, combine=PAIR, key_by=(mf.key, mf.key)),
     "switch": lambda pipe: pipe.switch({0: TABLE, 1: TABLE}),
     "throttle": lambda pipe: pipe.throttle("3s"),
     "coalesce_latest": lambda pipe: pipe.coalesce_latest("3s"),
@@ -45,7 +45,7 @@ def results(build: Build, seed: int, lost_at: int | None) -> set[tuple[object, .
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_result_is_that_of_the_complete_input_or_tainted(stage: str, rolls_up: bool) -> None:
     own = STAGES[stage]
-    build: Build = (lambda pipe: own(pipe).window(width="4s", aggregate=mf.count())) if rolls_up else own
+    build: Build = (lambda pipe: own(pipe).tumbling_window("4s", aggregate=mf.count())) if rolls_up else own
     for seed in range(16):
         untainted = {row for row in results(build, seed, seed % 8) if "partial" not in row}
         assert untainted <= results(build, seed, None), seed
@@ -80,7 +80,7 @@ def test_a_throttle_is_complete_again_after_a_pause() -> None:
 
 
 def test_by_default_empty_windows_are_missing_only_before_the_first_event_of_a_key() -> None:
-    consumer = Consumer(lambda pipe: sums(pipe.window(width="1s", aggregate=mf.count(), empty=True)))
+    consumer = Consumer(lambda pipe: sums(pipe.tumbling_window("1s", aggregate=mf.count(), empty=True)))
     consumer.publish("a", 0, key="old")
     consumer.report("a", 1, lost(1, 1))
     consumer.publish("a", 15, key="new")
@@ -99,7 +99,7 @@ def test_a_state_that_has_expired_during_a_gap_taints_the_backlog() -> None:
 
 def test_a_missing_event_would_have_extended_the_empty_windows_of_its_key() -> None:
     consumer = Consumer(
-        lambda pipe: sums(pipe.window(width="1s", aggregate=mf.count(), empty=True, expire="12s"))
+        lambda pipe: sums(pipe.tumbling_window("1s", aggregate=mf.count(), empty=True, expire="12s"))
     )
     consumer.publish("a", 0)
     consumer.report("a", 5, lost(5, 5))

@@ -33,12 +33,12 @@ PIPELINES: dict[str, Callable[[Pipeline[int]], Pipeline[Any]]] = {
     "evicting": lambda source: source.scan(sum_(), keys_max=8),
     "function": lambda source: source.scan(lambda total, value: total + value, 0),
     "process": lambda source: source.process(every_third, 0),
-    "count window": lambda source: source.window(3, aggregate=mean()),
-    "time window": lambda source: source.window(width="500s", aggregate=count()),
-    "session": lambda source: source.window(gap="300s", aggregate=count()),
+    "count window": lambda source: source.sliding_count_window(3, aggregate=mean()),
+    "time window": lambda source: source.tumbling_window("500s", aggregate=count()),
+    "session": lambda source: source.session_window("300s", aggregate=count()),
     "distinct": lambda source: source.distinct(),
     "dedupe": lambda source: source.dedupe(),
-    "lookup": lambda source: source.lookup_join(RIGHT, partition_by=(key, key)),
+    "lookup": lambda source: source.lookup_join(RIGHT, key_by=(key, key)),
     "interval": lambda source: source.interval_join(RIGHT, "300s"),
 }
 
@@ -126,11 +126,11 @@ def test_a_state_that_the_program_has_replaced_is_saved_anew() -> None:
     ("changed", "says"),
     [
         (
-            lambda source: source.window(width="500s", aggregate=mean()),
+            lambda source: source.tumbling_window("500s", aggregate=mean()),
             "`aggregate` of window_time has changed",
         ),
         (
-            lambda source: source.window(width="500s", aggregate=count(), grace="1s"),
+            lambda source: source.tumbling_window("500s", aggregate=count(), grace="1s"),
             "`grace` of window_time has changed",
         ),
         (lambda source: source.distinct(), "the stages were window_time, and are now distinct"),

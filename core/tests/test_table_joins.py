@@ -103,7 +103,7 @@ def test_a_version_is_kept_for_eight_days_after_it_stopped_applying() -> None:
 @pytest.mark.seeds(range(20))
 def test_a_changed_row_reaches_exactly_the_rows_that_refer_to_it(seed: int) -> None:
     dice = Random(seed)
-    join = Join(lambda rows: rows.join_latest(TABLE, partition_by=(mf.value % 3, mf.value % 3)))
+    join = Join(lambda rows: rows.join_latest(TABLE, key_by=(mf.value % 3, mf.value % 3)))
     machines: dict[str, int] = {}
     recipes: dict[int, int] = {}
     for _ in range(100):
@@ -133,10 +133,8 @@ def test_a_lookup_by_an_expression_keeps_the_device_and_key_for_later_stages(see
         graph = mf.Graph()
         graph.observe(sums, found.append)
         by = (mf.value, mf.key)
-        prices = graph.pipe(EVENTS).lookup_join(
-            TABLE, mf.value[1], missing="wait", wait="1s", partition_by=by
-        )
-        return graph, prices.window(width="10ns", aggregate=mf.sum_()).into(sums)
+        prices = graph.pipe(EVENTS).lookup_join(TABLE, mf.value[1], missing="wait", wait="1s", key_by=by)
+        return graph, prices.tumbling_window("10ns", aggregate=mf.sum_()).into(sums)
 
     graph, operator = start()
     rows = dict(zip(dice.sample(range(60), 4), range(4), strict=True))
@@ -162,8 +160,8 @@ def test_a_late_row_of_a_lookup_by_an_expression_taints_the_device_that_has_used
     sums = mf.route("plant/test/sums", int)
     found: list[mf.Event[int]] = []
     graph.observe(sums, found.append)
-    prices = graph.pipe(EVENTS).lookup_join(TABLE, mf.value[1], partition_by=(mf.value, mf.key))
-    prices.window(width="10ns", aggregate=mf.sum_()).into(sums)
+    prices = graph.pipe(EVENTS).lookup_join(TABLE, mf.value[1], key_by=(mf.value, mf.key))
+    prices.tumbling_window("10ns", aggregate=mf.sum_()).into(sums)
     graph.publish_many(TABLE, [10, 20], keys=["1", "2"], times=[0, 0])
     graph.publish(EVENTS, 1, device="a", key="x", time=5)
     graph.publish(EVENTS, 2, device="b", key="x", time=5)
@@ -175,8 +173,8 @@ def test_a_late_row_of_a_lookup_by_an_expression_taints_the_device_that_has_used
 def test_a_chain_of_left_lookups_passes_on_a_missing_row() -> None:
     graph = mf.Graph()
     found: list[object] = []
-    first = graph.pipe(EVENTS).lookup_join(TABLE, missing="none", partition_by=(mf.value, mf.key))
-    first.lookup_join(TABLE, missing="none", partition_by=(mf.value[1], mf.key)).observe(found.append)
+    first = graph.pipe(EVENTS).lookup_join(TABLE, missing="none", key_by=(mf.value, mf.key))
+    first.lookup_join(TABLE, missing="none", key_by=(mf.value[1], mf.key)).observe(found.append)
     graph.publish_many(TABLE, [2, 3], keys=["1", "2"])
     graph.publish_many(EVENTS, [1, 9])
     assert found == [((1, 2), 3), ((9, None), None)]

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from core.tests.window_kinds import windowed
 from meshfold.core import Graph, Schema, SpanRecord, Tracing, WiringError, event_span, route
 
 SOURCE = route("rig", "thermal", "raw", schema=Schema.float())
@@ -248,8 +249,8 @@ def test_a_restored_window_continues_the_trace_of_the_input_that_arrived_last(
     graph, tracing = traced()
     graph.flow.retain(SOURCE, history=1)
     graph.flow.retain(SINK, history=20)
-    pipeline = graph.pipe(SOURCE, replay_latest=False).window(
-        aggregate=sum, out_of_orderness="50ns", **extent
+    pipeline = windowed(
+        graph.pipe(SOURCE, replay_latest=False), aggregate=sum, out_of_orderness="50ns", **extent
     )
     window = pipeline.into(SINK)
     for number, time in enumerate((101, 118, 108), 1):
@@ -288,7 +289,7 @@ def test_a_cause_that_waits_for_its_turn_is_a_cause_all_the_same() -> None:
 @pytest.mark.parametrize("extent", [{"width": "1000ns"}, {"size": 100}])
 def test_a_window_links_to_a_bounded_number_of_its_own_sampled_inputs(extent: dict[str, Any]) -> None:
     graph, tracing = traced()
-    graph.pipe(SOURCE).window(aggregate=sum, **extent).into(SINK)
+    windowed(graph.pipe(SOURCE), aggregate=sum, **extent).into(SINK)
     sampled: dict[str | None, set[tuple[bytes, bytes]]] = {key: set() for key in "abcdefghij"}
     for time in range(100):
         for key, own in sampled.items():

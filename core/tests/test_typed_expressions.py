@@ -64,9 +64,11 @@ BEFORE: dict[str, Build] = {
     "tuple": lambda pipe: pipe.map(lambda order: (1, order)).map(value[1]),
 }
 RIGHT: dict[str, tuple[Build, list[Any]]] = {
-    "mean": (lambda pipe: pipe.window(2, aggregate=mean(of=field("amount"))), [2.0, 3.0]),
+    "mean": (lambda pipe: pipe.sliding_count_window(2, aggregate=mean(of=field("amount"))), [2.0, 3.0]),
     "window": (
-        lambda pipe: pipe.window(2, full_only=True).map(field(1, "amount") - field(0, "amount")),
+        lambda pipe: pipe.sliding_count_window(2, full_only=True).map(
+            field(1, "amount") - field(0, "amount")
+        ),
         [2],
     ),
     "decimal": (lambda pipe: pipe.map(field("price")), [FIRST.price, SECOND.price]),
@@ -77,7 +79,7 @@ RIGHT: dict[str, tuple[Build, list[Any]]] = {
     "equal": (lambda pipe: pipe.map(field("at") == NOON), [True, False]),
     "null": (lambda pipe: pipe.map(expression("shipped == None")), [True, False]),
     "key": (lambda pipe: pipe.key_by(field("id")).map(count()), [1, 1]),
-    "time": (lambda pipe: pipe.window(width="1s", event_time=field("at"), aggregate=count()), [1]),
+    "time": (lambda pipe: pipe.tumbling_window("1s", event_time=field("at"), aggregate=count()), [1]),
 }
 WRONG: dict[str, Build] = {
     "product": lambda pipe: pipe.map(field("price") * field("amount")),
@@ -116,7 +118,7 @@ def test_a_typo_is_refused_with_the_nearest_name() -> None:
     for wrong, nearest in (
         (pipe.map(field("amout")), "amount"),
         (pipe.join_latest(orders, combine=field(1, "prize")), "price"),
-        (pipe.window(width="1s", event_time=field("att")), "at"),
+        (pipe.tumbling_window("1s", event_time=field("att")), "at"),
         (pipe.filter(field("state") == "payd"), "paid"),
     ):
         with pytest.raises(WiringError, match=f"did you mean {nearest}"):
@@ -127,7 +129,7 @@ def test_functions_give_a_datetime_as_the_time_and_a_uuid_as_the_key() -> None:
     totals = route("shop", "sales", "totals", schema=Schema.int())
     with Graph() as graph:
         keyed = graph.pipe(orders).key_by(lambda order: order.id)
-        keyed.window(width="1s", event_time=lambda order: order.at, aggregate=count()).into(totals)
+        keyed.tumbling_window("1s", event_time=lambda order: order.at, aggregate=count()).into(totals)
         graph.publish_many(orders, [FIRST, SECOND])
         total = graph.latest(totals)
         event = graph.publish(orders, FIRST, time=FIRST.at, key=FIRST.id)
@@ -156,7 +158,7 @@ def test_a_window_of_objects_continues_in_another_graph(make: Callable[[Order], 
     seen: list[Any] = []
 
     def install(graph: Graph) -> Any:
-        pairs = graph.pipe(orders).map(make).window(2, full_only=True)
+        pairs = graph.pipe(orders).map(make).sliding_count_window(2, full_only=True)
         return pairs.filter(field(0, "amount") < field(1, "amount")).observe(seen.append)
 
     with Graph() as first, Graph() as second, Graph() as third:
@@ -172,7 +174,7 @@ def test_a_window_of_objects_continues_in_another_graph(make: Callable[[Order], 
 
 def test_an_object_that_cannot_be_restored_is_named() -> None:
     with Graph() as graph:
-        operator = graph.pipe(orders).map(lambda _: iter(())).window(2).install()
+        operator = graph.pipe(orders).map(lambda _: iter(())).sliding_count_window(2).install()
         graph.publish(orders, FIRST)
         with pytest.raises(WiringError, match="tuple_iterator cannot be restored"):
             operator.checkpoint()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 import meshfold as mf
@@ -12,55 +10,24 @@ from meshfold.core.errors import WiringError
 PARTS = mf.route("line/press/parts", int)
 OTHER = mf.route("line/press/other", int)
 RESULTS = mf.route("line/press/results", int)
-KINDS: dict[str, Any] = {"size": 3, "width": "1h", "every": "1d", "gap": "1m"}
-ON_TIME = ("width", "every", "gap")
-#: a value for each argument, and the kinds of window that use it on its own
-WINDOW_ARGUMENTS: dict[str, tuple[object, tuple[str, ...]]] = {
-    "slide": ("1m", ("width",)),
-    "zone": ("Europe/Berlin", ("every",)),
-    "bounds": (True, ON_TIME),
-    "empty": (True, ("width", "every")),
-    "expire": ("7d", ("size",)),
-    "trigger": (OTHER, ("size",)),
-    "full_only": (True, ("size",)),
-    "flush": (True, ()),
-    "event_time": (mf.value, ON_TIME),
-    "watermark": (OTHER, ON_TIME),
-    "out_of_orderness": ("1s", ON_TIME),
-    "grace": ("1s", ON_TIME),
-    "ahead_max": ("1s", ON_TIME),
-    "late": (OTHER, ON_TIME),
-    "items_max": (10, ON_TIME),
-    "idle": ("1s", tuple(KINDS)),
-    "keys_max": (10, tuple(KINDS)),
-    "partition_by": (mf.value, tuple(KINDS)),
-}
-
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_window_uses_or_rejects_each_argument(kind: str) -> None:
-    for name, (given, kinds) in WINDOW_ARGUMENTS.items():
-        options: dict[str, Any] = {kind: KINDS[kind], name: given}
-        with mf.Graph() as graph:
-            if kind in kinds:
-                graph.pipe(PARTS).window(**options).install()
-            else:
-                with pytest.raises(WiringError, match=f"does not use `{name}`"):
-                    graph.pipe(PARTS).window(**options).install()
 
 
 @pytest.mark.parametrize(
     ("stage", "arguments", "used", "unused"),
     [
-        ("window", (), {"width": "1h", "watermark": OTHER}, {"out_of_orderness": "1s"}),
-        ("window", (3,), {"grace": "0ms"}, {"aggregate": {"mean": mf.mean(2)}}),
-        ("window", (), {"width": "1h"}, {"aggregate": mf.sum_(2)}),
+        ("tumbling_window", ("1h",), {"watermark": OTHER}, {"out_of_orderness": "1s"}),
+        ("sliding_count_window", (3,), {}, {"aggregate": {"mean": mf.mean(2)}}),
+        ("sliding_count_window", (3,), {}, {"flush": True}),
+        ("tumbling_window", ("1h",), {}, {"aggregate": mf.sum_(2)}),
+        ("tumbling_window", ("1h",), {}, {"expire": "7d"}),
+        ("calendar_window", ("1d",), {}, {"expire": "7d"}),
+        ("session_window", ("1m",), {}, {"expire": "7d"}),
         ("scan", (mf.sum_(),), {}, {"initial": 5}),
         ("reduce", (mf.sum_(),), {"trigger": OTHER}, {"initial": 5}),
-        ("join_latest", (OTHER,), {"partition_by": False}, {"keys_max": 5}),
-        ("lookup_join", (OTHER,), {"partition_by": False}, {"keys_max": 5}),
+        ("join_latest", (OTHER,), {"key_by": False}, {"keys_max": 5}),
+        ("lookup_join", (OTHER,), {"key_by": False}, {"keys_max": 5}),
         ("lookup_join", (OTHER,), {"versioned": False}, {"versions_max": 5}),
-        ("interval_join", (OTHER, "1s"), {"unsafe_cross": True}, {"partition_by": (mf.value, mf.value)}),
+        ("interval_join", (OTHER, "1s"), {"unsafe_cross": True}, {"key_by": (mf.value, mf.value)}),
         ("interval_join", (OTHER, "1s"), {"watermark": RESULTS}, {"out_of_orderness": "1s"}),
     ],
 )

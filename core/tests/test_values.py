@@ -314,7 +314,7 @@ STATEFUL: dict[str, Callable[[Any], Any]] = {
     "change": lambda pipe: pipe.filter(ChangeFilter(1.0)),
     "threshold": lambda pipe: pipe.filter(ThresholdFilter(1.5, 0.5)),
     "distinct": lambda pipe: pipe.distinct(),
-    "window": lambda pipe: pipe.window(2),
+    "window": lambda pipe: pipe.sliding_count_window(2),
     "rolling": lambda pipe: pipe.map(mean(2)),
 }
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from core.tests.window_kinds import windowed
 from meshfold.core import Event, Graph, route, sum_
 
 ENERGY = route("meter/energy/kwh", int)
@@ -23,7 +24,7 @@ def test_a_window_includes_its_start_and_excludes_its_end(extent: dict[str, Any]
     rows: list[Event[Any]] = []
     bounds = route("meter/energy/bounds", tuple[int, int, int])
     with Graph() as graph:
-        windows = graph.pipe(ENERGY).window(aggregate=sum_(), bounds=True, **extent)
+        windows = windowed(graph.pipe(ENERGY), aggregate=sum_(), bounds=True, **extent)
         windows.map(lambda result: (result.start, result.end, result.value)).into(bounds)
         graph.observe(bounds, rows.append)
         graph.publish_many(ENERGY, [1, 10], times=[DAY, 2 * DAY])
@@ -38,8 +39,8 @@ def test_a_window_includes_its_start_and_excludes_its_end(extent: dict[str, Any]
 def test_hours_add_up_to_their_day(inner: dict[str, Any], offset: int, outer: dict[str, Any]) -> None:
     days: list[int] = []
     with Graph() as graph:
-        graph.pipe(ENERGY).window(aggregate=sum_(), **inner).into(PARTS)
-        graph.pipe(PARTS).window(aggregate=sum_(), **outer).observe(days.append)
+        windowed(graph.pipe(ENERGY), aggregate=sum_(), **inner).into(PARTS)
+        windowed(graph.pipe(PARTS), aggregate=sum_(), **outer).observe(days.append)
         graph.publish_many(ENERGY, list(range(72)), times=[hour * HOUR + offset for hour in range(72)])
         graph.finish()
     assert days == [sum(range(first, first + 24)) for first in (0, 24, 48)]

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from core.tests.window_kinds import windowed
 from meshfold.core import (
     Graph,
     ManualClock,
@@ -55,7 +56,7 @@ def test_the_mean_of_an_hour_for_20_sensors_has_a_small_state_and_ranges_as_pare
     keys = [f"press-{number}" for number in range(20)] * 200
     sizes: list[int] = []
     with Graph() as graph:
-        operator = graph.pipe(IN).window(width="1h", aggregate=mean()).into(OUT)
+        operator = graph.pipe(IN).tumbling_window("1h", aggregate=mean()).into(OUT)
         for second in range(0, 3600, 180):
             times = [second * SECOND + 1 + place // 20 * SECOND // 200 for place in range(len(keys))]
             graph.publish_many(IN, [float(second)] * len(keys), times=times, keys=keys)
@@ -70,7 +71,7 @@ def test_the_mean_of_an_hour_for_20_sensors_has_a_small_state_and_ranges_as_pare
 @given(keys=st.lists(st.sampled_from("abc"), min_size=1, max_size=60))
 def test_the_parents_of_a_window_are_exactly_the_events_of_its_key(keys: list[str]) -> None:
     with Graph() as graph:
-        graph.pipe(IN).window(width="1h", aggregate=mean()).into(OUT)
+        graph.pipe(IN).tumbling_window("1h", aggregate=mean()).into(OUT)
         events = [graph.publish(IN, 1.0, key=key, time=SECOND) for key in keys]
         graph.finish()
         for key in dict.fromkeys(keys):
@@ -80,7 +81,7 @@ def test_the_parents_of_a_window_are_exactly_the_events_of_its_key(keys: list[st
 def test_too_many_irregular_parents_become_one_tainted_range() -> None:
     keys = [key for gap in range(200) for key in ("a", *"b" * gap)]
     with Graph() as graph:
-        graph.pipe(IN).window(width="1h", aggregate=mean()).into(OUT)
+        graph.pipe(IN).tumbling_window("1h", aggregate=mean()).into(OUT)
         graph.publish_many(IN, [1.0] * len(keys), times=[SECOND] * len(keys), keys=keys)
         graph.finish()
         result = graph.latest_by_key(OUT)["a"]
@@ -113,14 +114,20 @@ def test_running_results_are_those_of_the_values_in_the_order_of_their_times(
     running: list[Any] = []
     windows: list[Any] = []
     with Graph() as graph:
-        graph.pipe(IN).window(aggregate=aggregates, out_of_orderness="1us", **extent).observe(running.append)
-        graph.pipe(IN).window(out_of_orderness="1us", **extent).observe(windows.append)
+        windowed(graph.pipe(IN), aggregate=aggregates, out_of_orderness="1us", **extent).observe(
+            running.append
+        )
+        windowed(graph.pipe(IN), out_of_orderness="1us", **extent).observe(windows.append)
         for time, number in rows:
             graph.publish(IN, number, time=time)
         graph.finish()
         for results, numbers in zip(running, windows, strict=True):
             plain: list[Any] = []
-            with graph.pipe(OTHER).window(len(numbers), aggregate=aggregates).observe(plain.append):
+            with (
+                graph.pipe(OTHER)
+                .sliding_count_window(len(numbers), aggregate=aggregates)
+                .observe(plain.append)
+            ):
                 graph.publish_many(OTHER, numbers)
             assert results == pytest.approx(plain[-1], nan_ok=True)
 
@@ -136,7 +143,7 @@ def test_records_are_ranked_and_the_earlier_of_two_equal_ones_is_first() -> None
     results: list[dict[str, Any]] = []
     bids = [Bid("late", 5), Bid("early", 5), Bid("low", 1), Bid("high", 9)]
     with Graph() as graph:
-        graph.pipe(BIDS).window(width="1s", aggregate=aggregates).observe(results.append)
+        graph.pipe(BIDS).tumbling_window("1s", aggregate=aggregates).observe(results.append)
         graph.publish_many(BIDS, bids, times=[4, 2, 3, 5])
         graph.finish()
     late, early, low, high = bids
@@ -157,7 +164,7 @@ def test_a_result_has_the_bounds_of_its_window(
 ) -> None:
     results: list[Any] = []
     with Graph() as graph:
-        graph.pipe(IN).window(aggregate=aggregate, bounds=True, **extent).observe(results.append)
+        windowed(graph.pipe(IN), aggregate=aggregate, bounds=True, **extent).observe(results.append)
         graph.publish_many(IN, [1.0] * 3, times=[3, 10, 12], keys=["a"] * 3)
         graph.finish()
     assert results == [WindowResult(start, end, "a", number) for start, end, number in bounds]
@@ -166,8 +173,8 @@ def test_a_result_has_the_bounds_of_its_window(
 def test_finish_goes_through_all_operators_in_order_and_event_time_starts_again() -> None:
     totals: list[float] = []
     with Graph(clock=ManualClock()) as graph:
-        graph.pipe(OUT).window(width="1h", aggregate=sum_()).observe(totals.append)
-        graph.pipe(IN).debounce("1s").window(width="1s", aggregate=sum_()).into(OUT)
+        graph.pipe(OUT).tumbling_window("1h", aggregate=sum_()).observe(totals.append)
+        graph.pipe(IN).debounce("1s").tumbling_window("1s", aggregate=sum_()).into(OUT)
         for _ in range(2):
             graph.publish_many(IN, [1.0, 2.0, 4.0], times=[1, 2, 5 * SECOND], keys=["a", "a", "a"])
             graph.finish()
@@ -180,8 +187,8 @@ def test_a_window_closes_by_events_that_do_not_reach_it(at_once: bool) -> None:
     counts: list[int] = []
     numbers = [9.0] + [0.0] * 99
     with Graph() as graph:
-        tens = graph.pipe(IN).filter(lambda number: number > 0).window(width="10ns", aggregate=count())
-        tens.filter(value > 0).window(width="50ns", aggregate=count()).observe(counts.append)
+        tens = graph.pipe(IN).filter(lambda number: number > 0).tumbling_window("10ns", aggregate=count())
+        tens.filter(value > 0).tumbling_window("50ns", aggregate=count()).observe(counts.append)
         if at_once:
             graph.publish_many(IN, numbers, times=range(1, 101))
         else:
@@ -193,7 +200,7 @@ def test_a_window_closes_by_events_that_do_not_reach_it(at_once: bool) -> None:
 def test_a_dropped_event_from_the_future_closes_nothing_with_ahead_max() -> None:
     counts: list[int] = []
     with Graph() as graph:
-        graph.pipe(IN).filter(value > 0).window(width="10ns", ahead_max="1us", aggregate=count()).observe(
+        graph.pipe(IN).filter(value > 0).tumbling_window("10ns", ahead_max="1us", aggregate=count()).observe(
             counts.append
         )
         graph.publish_many(IN, [1.0, 1.0, 0.0, 1.0, 1.0], times=[1, 2, 10**15, 3, 11])
@@ -205,7 +212,7 @@ def test_a_silent_input_of_a_join_is_waited_for() -> None:
     counts: list[int] = []
     with Graph(clock=clock) as graph:
         pairs = graph.pipe(IN).interval_join(OTHER, "1ns", unsafe_cross=True)
-        pairs.window(width="10ns", aggregate=count()).observe(counts.append)
+        pairs.tumbling_window("10ns", aggregate=count()).observe(counts.append)
         for source in (IN, OTHER):
             graph.publish(source, 1.0, time=1)
         clock.advance(86_400)
@@ -225,7 +232,7 @@ def test_a_window_waits_for_the_slowest_of_many_sources() -> None:
     trucks = [fleet.of(f"truck-{number}") for number in range(1100)]
     counts: list[int] = []
     with Graph() as graph:
-        graph.pipe(fleet).key_by(value).window(width="10ns", aggregate=count()).observe(counts.append)
+        graph.pipe(fleet).key_by(value).tumbling_window("10ns", aggregate=count()).observe(counts.append)
         for time, senders in (
             (1, trucks),
             (15, trucks[1:]),
@@ -264,10 +271,10 @@ def test_an_interval_can_reach_one_way_and_pairs_each_result_of_one_event(order:
 def test_what_makes_no_sense_is_refused() -> None:
     pipe: Any = Graph().pipe(IN)
     mistakes: tuple[Callable[[], Any], ...] = (
-        lambda: pipe.window(2, bounds=True),
-        lambda: pipe.window(2, aggregate=(count(), len)),
-        lambda: pipe.window(2, aggregate=()),
-        lambda: pipe.window(2, aggregate=top(0)),
+        lambda: pipe.sliding_count_window(2, bounds=True),
+        lambda: pipe.sliding_count_window(2, aggregate=(count(), len)),
+        lambda: pipe.sliding_count_window(2, aggregate=()),
+        lambda: pipe.sliding_count_window(2, aggregate=top(0)),
         lambda: pipe.scan(max_by(value)),
         lambda: pipe.scan(count(), with_result=True),
         lambda: pipe.interval_join(OTHER),
@@ -283,12 +290,12 @@ def check_types(bids: Pipeline[Bid]) -> None:
     assert_type(bids.map(lambda bid: bid.name), Pipeline[str])
     assert_type(bids.map(mean(3, of=field("price"))), Pipeline[float])
     assert_type(bids.scan(lambda total, bid: total + bid.price, 0), Pipeline[int])
-    assert_type(bids.window(3), Pipeline[tuple[Bid, ...]])
-    assert_type(bids.window(width="1s", aggregate=count()), Pipeline[int])
-    assert_type(bids.window(width="1s", aggregate=lambda window: window[0].name), Pipeline[str])
-    assert_type(bids.window(width="1s", aggregate=(count(), mean())), Pipeline[tuple[int, float]])
-    assert_type(bids.window(gap="1s", aggregate=top(3)), Pipeline[tuple[Bid, ...]])
-    assert_type(bids.window(gap="1s", aggregate=max_by(value), bounds=True), Pipeline[WindowResult[Bid]])
+    assert_type(bids.sliding_count_window(3), Pipeline[tuple[Bid, ...]])
+    assert_type(bids.tumbling_window("1s", aggregate=count()), Pipeline[int])
+    assert_type(bids.tumbling_window("1s", aggregate=lambda window: window[0].name), Pipeline[str])
+    assert_type(bids.tumbling_window("1s", aggregate=(count(), mean())), Pipeline[tuple[int, float]])
+    assert_type(bids.session_window("1s", aggregate=top(3)), Pipeline[tuple[Bid, ...]])
+    assert_type(bids.session_window("1s", aggregate=max_by(value), bounds=True), Pipeline[WindowResult[Bid]])
     assert_type(bids.join_latest(IN), Pipeline[tuple[Bid, float]])
     assert_type(bids.lookup_join(IN, missing="none"), Pipeline[tuple[Bid, float | None]])
     assert_type(bids.lookup_join(IN, lambda bid, rate: bid.price * rate), Pipeline[float])

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from core.tests.window_kinds import windowed
 from meshfold.core import (
     Graph,
     ManualClock,
@@ -36,7 +37,7 @@ PULSE = route("win", "test", "pulse", schema=Schema.int())
 def test_a_count_window_gives_partial_lists_then_the_last_ones() -> None:
     graph = Graph()
     seen: list[Any] = []
-    graph.pipe(IN).window(3).observe(seen.append)
+    graph.pipe(IN).sliding_count_window(3).observe(seen.append)
     graph.publish_many(IN, [0, 1, 2, 3])
     assert seen == [(0,), (0, 1), (0, 1, 2), (1, 2, 3)]
 
@@ -45,8 +46,10 @@ def test_a_count_window_gives_partial_lists_then_the_last_ones() -> None:
 def test_a_trigger_gives_all_partitions_in_the_order_they_came_and_flush_empties_them() -> None:
     graph = Graph()
     seen: list[Any] = []
-    window = graph.pipe(IN).window(
-        2, trigger=PULSE, partition_by=lambda item: "even" if item % 2 == 0 else "odd"
+    window = (
+        graph.pipe(IN)
+        .key_by(lambda item: "even" if item % 2 == 0 else "odd")
+        .sliding_count_window(2, trigger=PULSE)
     )
     window.observe(seen.append)
     for item in (1, 2, 3):
@@ -56,7 +59,7 @@ def test_a_trigger_gives_all_partitions_in_the_order_they_came_and_flush_empties
     graph.publish(PULSE, 0)
     assert seen == [(1, 3), (2,), (1, 3), (2,)]
     flushed: list[Any] = []
-    graph.pipe(IN).window(2, trigger=PULSE, flush=True).observe(flushed.append)
+    graph.pipe(IN).sliding_count_window(2, trigger=PULSE, flush=True).observe(flushed.append)
     graph.publish(IN, 9)
     graph.publish(PULSE, 0)
     graph.publish(PULSE, 0)
@@ -68,7 +71,7 @@ def test_idle_partitions_are_forgotten() -> None:
     clock = ManualClock(10**9)
     graph = Graph(clock=clock, seed=1)
     seen: list[Any] = []
-    window = graph.pipe(IN).window(2, partition_by=value, idle=5.0).observe(seen.append)
+    window = graph.pipe(IN).key_by(value).sliding_count_window(2, idle=5.0).observe(seen.append)
     graph.publish_many(IN, [1, 2])
     clock.advance(6.0)
     graph.publish_many(IN, [1, 3])
@@ -80,7 +83,7 @@ def test_idle_partitions_are_forgotten() -> None:
 def test_the_key_that_was_silent_for_longest_makes_room_and_fires_first(extent: dict[str, Any]) -> None:
     graph = Graph()
     graph.flow.retain(OUT, history=10)
-    window = graph.pipe(IN).window(aggregate=count(), keys_max=2, **extent).into(OUT)
+    window = windowed(graph.pipe(IN), aggregate=count(), keys_max=2, **extent).into(OUT)
     for time, key in enumerate(["a", "b", "a", "c"], 1):
         graph.publish(IN, 1, time=time, key=key)
     assert [(event.key, event.value, event.taints) for event in graph.replay(OUT).events] == [
@@ -101,7 +104,7 @@ def test_the_key_that_was_silent_for_longest_makes_room_and_fires_first(extent: 
 def test_an_aggregate_over_the_last_values(aggregate: Any) -> None:
     graph = Graph()
     seen: list[Any] = []
-    graph.pipe(IN).window(2, aggregate=aggregate, full_only=True).observe(seen.append)
+    graph.pipe(IN).sliding_count_window(2, aggregate=aggregate, full_only=True).observe(seen.append)
     graph.publish_many(IN, [1, 2, 3])
     assert seen == [3, 5]
 
@@ -110,7 +113,7 @@ def test_an_aggregate_over_the_last_values(aggregate: Any) -> None:
 def test_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> None:
     graph = Graph()
     ends: list[int] = []
-    graph.pipe(IN).window(width="2ns", watermark=MARKS, aggregate=count()).into(OUT)
+    graph.pipe(IN).tumbling_window("2ns", watermark=MARKS, aggregate=count()).into(OUT)
     graph.observe(OUT, lambda event: ends.append(event.time))
     for time in (1, 3, 5, 7):
         graph.publish(IN, time, time=time)
@@ -122,7 +125,7 @@ def test_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> None:
 def test_without_a_watermark_route_the_latest_time_less_out_of_orderness_counts_and_never_goes_back() -> None:
     graph = Graph()
     seen: list[Any] = []
-    installed = graph.pipe(IN).window(width="10ns", out_of_orderness="5ns").observe(seen.append)
+    installed = graph.pipe(IN).tumbling_window("10ns", out_of_orderness="5ns").observe(seen.append)
     for time in (3, 12, 9, 15, 10, 14, 30):
         graph.publish(IN, time, time=time)
     assert seen == [(3, 9), (10, 12, 14, 15)]
@@ -134,7 +137,7 @@ def test_without_a_watermark_route_the_latest_time_less_out_of_orderness_counts_
 def test_events_of_one_time_are_all_in_time_without_any_out_of_orderness(how: str) -> None:
     graph = Graph(clock=ManualClock(1_000), seed=1)
     seen: list[int] = []
-    installed = graph.pipe(IN).window(width="10ns", aggregate=count()).observe(seen.append)
+    installed = graph.pipe(IN).tumbling_window("10ns", aggregate=count()).observe(seen.append)
     for time in (9, 10, 19):
         if how == "one by one":
             for item in range(500):
@@ -155,7 +158,7 @@ def test_values_published_without_times_share_one_and_none_of_them_is_late() -> 
     clock = ManualClock(5_000)
     graph = Graph(clock=clock, seed=1)
     seen: list[int] = []
-    graph.pipe(IN).window(width="1s", aggregate=count()).observe(seen.append)
+    graph.pipe(IN).tumbling_window("1s", aggregate=count()).observe(seen.append)
     graph.publish_many(IN, list(range(10_000)))
     clock.advance(2.0)
     graph.publish(IN, 1)
@@ -167,8 +170,8 @@ def test_a_window_is_provisional_during_its_grace_and_then_final_once() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     finals: list[int] = []
-    window = graph.pipe(IN).window(
-        width="10ns", grace="10ns", watermark=MARKS, aggregate=lambda items: sum(items)
+    window = graph.pipe(IN).tumbling_window(
+        "10ns", grace="10ns", watermark=MARKS, aggregate=lambda items: sum(items)
     )
     installed = window.into(OUT)
     graph.observe(OUT, lambda event: finals.append(event.value))
@@ -191,7 +194,7 @@ def test_a_window_is_provisional_during_its_grace_and_then_final_once() -> None:
 def test_a_value_behind_the_watermark_counts_while_its_window_is_open() -> None:
     graph = Graph()
     seen: list[int] = []
-    installed = graph.pipe(IN).window(width="60ns", aggregate=count()).observe(seen.append)
+    installed = graph.pipe(IN).tumbling_window("60ns", aggregate=count()).observe(seen.append)
     for time in (10, 9, 12, 11, 30, 29, 61, 62):
         graph.publish(IN, 1, time=time)
     assert seen == [6]
@@ -202,7 +205,7 @@ def test_a_value_behind_the_watermark_counts_while_its_window_is_open() -> None:
 def test_a_window_has_fired_for_keys_without_a_value_in_it_too() -> None:
     graph = Graph()
     seen: list[int] = []
-    installed = graph.pipe(IN).window(width="10ns", aggregate=count()).observe(seen.append)
+    installed = graph.pipe(IN).tumbling_window("10ns", aggregate=count()).observe(seen.append)
     graph.publish(IN, 1, time=5, key="a")
     graph.publish(IN, 1, time=25, key="a")
     graph.publish(IN, 1, time=6, key="b")
@@ -212,7 +215,9 @@ def test_a_window_has_fired_for_keys_without_a_value_in_it_too() -> None:
 
 def test_a_late_value_can_join_two_sessions_during_their_grace() -> None:
     graph = Graph()
-    graph.pipe(IN).window(gap="5ns", grace="100ns", aggregate=sum_()).map(lambda total: int(total)).into(OUT)
+    graph.pipe(IN).session_window("5ns", grace="100ns", aggregate=sum_()).map(lambda total: int(total)).into(
+        OUT
+    )
     for time in (1, 5, 15, 20, 40, 17):
         graph.publish(IN, 1, time=time)
     assert graph.latest(OUT) is None
@@ -242,7 +247,7 @@ def hours(day: str, zone: str, count: int) -> list[int]:
 def test_a_calendar_day_is_as_long_as_it_is_there(day: str, zone: str, length: float) -> None:
     graph = Graph()
     results: list[tuple[int, int]] = []
-    graph.pipe(IN).window(every="1d", zone=zone, aggregate=count()).into(OUT)
+    graph.pipe(IN).calendar_window("1d", zone=zone, aggregate=count()).into(OUT)
     graph.observe(OUT, lambda event: results.append((event.time, event.value)))
     times = hours(day, zone, 400)
     for time in [times[0] - 1, *times]:
@@ -266,7 +271,7 @@ def test_weeks_months_quarters_and_years_end_where_the_calendar_says(every: str,
     zone = ZoneInfo("Europe/Paris")
     graph = Graph()
     found: list[str] = []
-    graph.pipe(IN).window(every=every, zone="Europe/Paris", aggregate=count()).into(OUT)
+    graph.pipe(IN).calendar_window(every, zone="Europe/Paris", aggregate=count()).into(OUT)
     graph.observe(
         OUT, lambda event: found.append(str(datetime.fromtimestamp((event.time + 1) / 1e9, zone).date()))
     )
@@ -282,7 +287,7 @@ def test_one_time_from_the_future_is_late_and_the_others_go_on() -> None:
     ahead: list[int] = []
     installed = (
         graph.pipe(IN)
-        .window(width="10ns", aggregate=count(), ahead_max="100ns", late=LATE)
+        .tumbling_window("10ns", aggregate=count(), ahead_max="100ns", late=LATE)
         .observe(seen.append)
     )
     graph.observe(LATE, lambda event: ahead.append(event.value))
@@ -298,7 +303,7 @@ def test_one_time_from_the_future_is_late_and_the_others_go_on() -> None:
 
 def test_behind_a_gap_in_a_recording_time_goes_on_after_a_hundred_values() -> None:
     graph = Graph()
-    installed = graph.pipe(IN).window(width="10ns", aggregate=count(), ahead_max="100ns").observe(print)
+    installed = graph.pipe(IN).tumbling_window("10ns", aggregate=count(), ahead_max="100ns").observe(print)
     for time in (*range(1000), *range(10**9, 10**9 + 1000)):
         graph.publish(IN, 1, time=time)
     assert installed.counters.dropped == {"ahead": 99}
@@ -309,7 +314,7 @@ def test_a_live_time_is_never_too_far_ahead_however_long_nothing_came() -> None:
     clock = ManualClock(10**18)
     graph = Graph(clock=clock)
     seen: list[int] = []
-    window = graph.pipe(IN).window(width="60s", aggregate=count(), ahead_max="5s")
+    window = graph.pipe(IN).tumbling_window("60s", aggregate=count(), ahead_max="5s")
     installed = window.observe(seen.append)
     # The first device believes that it is 1970.
     graph.publish(IN, 1, time=0)
@@ -323,7 +328,7 @@ def test_a_live_time_is_never_too_far_ahead_however_long_nothing_came() -> None:
 @pytest.mark.covers("M53")
 def test_a_window_over_budget_drops_counts_and_taints() -> None:
     graph = Graph()
-    installed = graph.pipe(IN).window(width="10ns", watermark=MARKS, aggregate=len, items_max=2).into(OUT)
+    installed = graph.pipe(IN).tumbling_window("10ns", watermark=MARKS, aggregate=len, items_max=2).into(OUT)
     for time in (1, 2, 3):
         graph.publish(IN, time, time=time)
     graph.publish(MARKS, 10)
@@ -336,7 +341,7 @@ def test_a_window_over_budget_drops_counts_and_taints() -> None:
 def test_a_window_that_is_full_goes_on_once_its_end_has_come() -> None:
     graph = Graph()
     seen: list[int] = []
-    installed = graph.pipe(IN).window(width="10ns", aggregate=len, items_max=3).observe(seen.append)
+    installed = graph.pipe(IN).tumbling_window("10ns", aggregate=len, items_max=3).observe(seen.append)
     for time in range(1, 100):
         graph.publish(IN, 1, time=time)
     assert len(seen) == 9
@@ -353,7 +358,7 @@ def test_an_idle_origin_makes_the_results_of_a_shared_key_provisional() -> None:
     remote = Graph(name="remote", clock=clock, seed=2)
     tap = remote.links.tap(IN)
     inlet = graph.links.inlet(IN)
-    graph.pipe(IN).window(width="10ns", idle=2.0).results("first").observe(seen.append)
+    graph.pipe(IN).tumbling_window("10ns", idle=2.0).results("first").observe(seen.append)
     remote.publish(IN, 1, time=1)
     batch = tap.drain()
     assert batch is not None
@@ -383,7 +388,7 @@ def sessions(items: list[tuple[int, int]], gap: int) -> list[tuple[int, ...]]:
 def test_sessions_are_the_runs_of_near_times_in_whatever_order_they_come(times: list[int], gap: int) -> None:
     graph = Graph()
     seen: list[Any] = []
-    installed = graph.pipe(IN).window(gap=f"{gap}ns", watermark=MARKS).observe(seen.append)
+    installed = graph.pipe(IN).session_window(f"{gap}ns", watermark=MARKS).observe(seen.append)
     for place, time in enumerate(times):
         graph.publish(IN, place, time=time)
     graph.publish(MARKS, 1000)
@@ -396,16 +401,18 @@ def test_an_aggregate_by_time_from_a_field_of_the_value() -> None:
     graph = Graph()
     rows = route("win", "test", "rows", schema=Schema.of(dict[str, int], name="rows"))
     seen: list[Any] = []
-    options: dict[str, Any] = {"event_time": field("at"), "partition_by": field("who")}
-    graph.pipe(rows).window(width="10ns", aggregate=mean(of=field("x")), watermark=MARKS, **options).observe(
-        seen.append
-    )
+    graph.pipe(rows).key_by(field("who")).tumbling_window(
+        "10ns", aggregate=mean(of=field("x")), watermark=MARKS, event_time=field("at")
+    ).observe(seen.append)
     python: list[Any] = []
-    by_function = graph.pipe(rows).window(
-        width="10ns",
-        watermark=MARKS,
-        event_time=lambda row: row["at"],
-        partition_by=lambda row: str(row["who"]),
+    by_function = (
+        graph.pipe(rows)
+        .key_by(lambda row: str(row["who"]))
+        .tumbling_window(
+            "10ns",
+            watermark=MARKS,
+            event_time=lambda row: row["at"],
+        )
     )
     by_function.map(lambda items: sum(row["x"] for row in items) / len(items)).observe(python.append)
     for at, who, x in ((1, 1, 2), (2, 1, 4), (3, 2, 10)):
@@ -417,7 +424,7 @@ def test_an_aggregate_by_time_from_a_field_of_the_value() -> None:
 @pytest.mark.covers("M55")
 def test_the_watermark_of_an_operator_is_the_one_it_works_by() -> None:
     graph = Graph()
-    installed = graph.pipe(IN).window(width="10ns", watermark=MARKS).observe(print)
+    installed = graph.pipe(IN).tumbling_window("10ns", watermark=MARKS).observe(print)
     assert "watermark" not in installed.describe().stages[0].gauges
     graph.publish(MARKS, 7)
     graph.publish(MARKS, 3)
@@ -428,7 +435,9 @@ def test_the_watermark_of_an_operator_is_the_one_it_works_by() -> None:
 def test_taints_stay_while_the_state_holds_what_was_tainted() -> None:
     graph = Graph()
     graph.flow.retain(OUT, history=10)
-    graph.pipe(IN).window(2, aggregate=sum_()).map(value // 1).map(lambda item: int(item)).into(OUT)
+    graph.pipe(IN).sliding_count_window(2, aggregate=sum_()).map(value // 1).map(lambda item: int(item)).into(
+        OUT
+    )
     for taint in ([Taint.TIME_ESTIMATED], [], []):
         graph.publish(IN, 1, taints=taint)
     assert [event.taints for event in graph.replay(OUT).events] == [
@@ -441,15 +450,11 @@ def test_taints_stay_while_the_state_holds_what_was_tainted() -> None:
 @pytest.mark.parametrize(
     "options",
     [
-        {},
-        {"size": 2, "width": "3ns"},
         {"size": 0},
         {"width": "0ns"},
         {"width": "10ns", "slide": "-1ns"},
         {"gap": "0ns"},
         {"width": "5ns", "grace": "-1ns"},
-        {"width": "5ns", "every": "1d"},
-        {"every": "1d", "slide": "5ns"},
         {"every": "1h"},
         {"every": "0d"},
         {"every": "d"},
@@ -463,7 +468,7 @@ def test_taints_stay_while_the_state_holds_what_was_tainted() -> None:
 def test_windows_that_make_no_sense_are_refused(options: dict[str, Any]) -> None:
     graph = Graph()
     with pytest.raises(WiringError):
-        graph.pipe(IN).window(**options).observe(print)
+        windowed(graph.pipe(IN), **options).observe(print)
     assert graph.operators() == []
 
 
@@ -477,13 +482,13 @@ def test_a_duration_of_event_time_needs_a_unit(name: str, wrong: Any) -> None:
         if name == "within":
             pipe.interval_join(OUT, wrong)
         else:
-            pipe.window(**{**({} if name == "gap" else {"width": "10ns"}), name: wrong})
+            windowed(pipe, **{**({} if name == "gap" else {"width": "10ns"}), name: wrong})
 
 
 @pytest.mark.parametrize("width", ["1.5s", "1500ms", timedelta(seconds=1.5)])
 def test_texts_and_timedeltas_are_the_same_durations(width: str | timedelta) -> None:
     graph = Graph()
-    window = graph.pipe(IN).window(width=width, idle=width, aggregate=count()).into(OUT)
+    window = graph.pipe(IN).tumbling_window(width, idle=width, aggregate=count()).into(OUT)
     config = window.describe().stages[0].config
     assert config["width"] == config["clock"]["idle"] == 1_500_000_000
 
@@ -492,7 +497,7 @@ def restarted(names: list[str | None], overlap: int, at_once: int) -> list[int]:
     """Results of windows over a route whose producer is started again for each name."""
     reader = Graph()
     seen = list[int]()
-    reader.pipe(IN).window(width="10ns", aggregate=count()).observe(seen.append)
+    reader.pipe(IN).tumbling_window("10ns", aggregate=count()).observe(seen.append)
     inlet = reader.links.inlet(IN)
     begin = 0
     for name in names:
@@ -521,5 +526,5 @@ def test_windows_go_on_when_a_producer_without_a_name_starts_again(at_once: int)
 def test_a_calendar_window_of_less_than_a_day_is_rejected_in_favour_of_width(every: str) -> None:
     with Graph() as graph:
         with pytest.raises(WiringError, match=f'width="{every}"'):
-            graph.pipe(IN).window(every=every, aggregate=count()).into(OUT)
-        graph.pipe(IN).window(width=every, aggregate=count()).into(OUT)
+            graph.pipe(IN).calendar_window(every, aggregate=count()).into(OUT)
+        graph.pipe(IN).tumbling_window(every, aggregate=count()).into(OUT)

@@ -26,7 +26,7 @@ def publish(graph: Graph, inputs: Iterable[Input]) -> None:
 
 def counted(pipeline: Pipeline[Any], counts: list[int], **options: Any) -> Operator:
     """Count the values of all keys in windows of 100 ns."""
-    windows = pipeline.window(width="100ns", aggregate=count(), partition_by=lambda _: "all", **options)
+    windows = pipeline.key_by(lambda _: "all").tumbling_window("100ns", aggregate=count(), **options)
     return windows.observe(counts.append)
 
 
@@ -86,7 +86,7 @@ def test_sessions_behind_an_interval_join_end() -> None:
     graph = Graph()
     counts: list[int] = []
     joined = graph.pipe(LEFT).interval_join(RIGHT, "5ns")
-    joined.window(gap="50ns", aggregate=count(), partition_by=lambda _: "all").observe(counts.append)
+    joined.key_by(lambda _: "all").session_window("50ns", aggregate=count()).observe(counts.append)
     publish(graph, pairs([1, 2, 3, 20, 21, 40]))
     assert counts == [3, 2]
 
@@ -141,7 +141,7 @@ def test_a_window_with_idle_has_first_results_when_the_watermark_of_the_join_sta
     graph = Graph(clock=clock)
     counts: list[int] = []
     joined = graph.pipe(LEFT).interval_join(RIGHT, "1us", unsafe_cross=True)
-    joined.window(width="100ns", aggregate=count(), idle=1.0).results("first").observe(counts.append)
+    joined.tumbling_window("100ns", aggregate=count(), idle=1.0).results("first").observe(counts.append)
     publish(graph, [(RIGHT, 1, ""), (LEFT, 2, ""), (LEFT, 150, "")])
     assert counts == []
     clock.advance(2.0)
@@ -217,7 +217,7 @@ def test_a_window_behind_a_switch_does_not_wait_for_the_route_that_was_selected_
 def test_a_window_behind_a_window_does_not_wait_for_the_cause_of_one_result() -> None:
     graph = Graph()
     counts: list[int] = []
-    counted(graph.pipe(LEFT).join_latest(RIGHT).window(width="10ns", aggregate=count()), counts)
+    counted(graph.pipe(LEFT).join_latest(RIGHT).tumbling_window("10ns", aggregate=count()), counts)
     publish(graph, [(LEFT, 1, ""), (RIGHT, 2, "")])
     publish(graph, [(LEFT, time, "") for time in range(11, 531, 10)])
     assert counts == [10] * 5

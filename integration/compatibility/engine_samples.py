@@ -292,13 +292,13 @@ def aggregate_plans() -> Iterator[tuple[str, Plan]]:
     yield "rolling ema", rolling(core.ema(0.5))
     yield "rolling first of strings", rolling(core.first(4, of=core.expression("to_text(value)")))
     every: Any = (*(kind() for kind in kinds), core.quantile(0.5), core.max_by(core.value))
-    yield "aggregates", lambda graph: graph.pipe(test_checkpoints.A).window(width="7s", aggregate=every)
+    yield "aggregates", lambda graph: graph.pipe(test_checkpoints.A).tumbling_window("7s", aggregate=every)
 
 
 def values(graph: Graph) -> Any:
     """Keep a value of each type in a state."""
     kinds = (None, 1.5, -2, True, "text", b"bytes", {"field": 1}, [1, "a"])
-    return graph.pipe(test_checkpoints.A).flat_map(lambda _: kinds).window(9)
+    return graph.pipe(test_checkpoints.A).flat_map(lambda _: kinds).sliding_count_window(9)
 
 
 SAMPLES: dict[str, Sample] = {

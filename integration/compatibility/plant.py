@@ -64,7 +64,7 @@ async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
 async def worker_app(node: mf.Node, stop: asyncio.Event) -> None:
     @node.pipeline("totals", failover=True)
     def add_up(graph: mf.Graph) -> None:
-        graph.pipe(weights).window(100, aggregate=mf.sum_(of=mf.field("grams"))).into(totals)
+        graph.pipe(weights).sliding_count_window(100, aggregate=mf.sum_(of=mf.field("grams"))).into(totals)
 
 
 class Panel:

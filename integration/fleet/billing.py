@@ -26,6 +26,6 @@ def add_up_all_sites(node: mf.Node) -> None:
         for route in (costs, costs.at_site("*")):
             graph.pipe(route).into(cents)
         fleet = graph.pipe(cents).key_by(lambda _: "fleet")
-        fleet.window(width="10s", idle="5s", aggregate=mf.sum_()).into(revenue)
+        fleet.tumbling_window("10s", idle="5s", aggregate=mf.sum_()).into(revenue)
 
     node.pipeline("revenue", failover=True, lease="10s")(build)

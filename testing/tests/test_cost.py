@@ -77,7 +77,7 @@ class Plant:
 
     async def office_app(self, node: mf.Node, stop: asyncio.Event) -> None:
         mean = mf.mean(of=mf.field("celsius"))
-        node.pipe(READINGS).window(3, aggregate=mean, full_only=True).into(MEANS, name="mean")
+        node.pipe(READINGS).sliding_count_window(3, aggregate=mean, full_only=True).into(MEANS, name="mean")
 
         @node.on(MEANS, retry=mf.Retry(5))
         async def save(value: float) -> None:

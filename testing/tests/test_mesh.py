@@ -236,8 +236,10 @@ async def test_a_pipeline_that_fails_over_at_each_jump_of_a_skip_passes_its_prog
     final_s: list[float] = []
 
     async def worker(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(COUNTS).window(width="1m", aggregate=mf.sum_()).into(minutes, name="minutes", failover=True)
-        node.pipe(minutes).window(width="1d", aggregate=mf.sum_()).into(days, name="days")
+        node.pipe(COUNTS).tumbling_window("1m", aggregate=mf.sum_()).into(
+            minutes, name="minutes", failover=True
+        )
+        node.pipe(minutes).tumbling_window("1d", aggregate=mf.sum_()).into(days, name="days")
         node.on(days, name="times")(lambda _: final_s.append(mesh.elapsed_s))
 
     node = await mesh.start(worker)

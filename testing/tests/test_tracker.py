@@ -10,7 +10,7 @@ silent = mf.route("tracker/fleet/silent", float)
 
 
 async def tracker_app(node: mf.Node, stop: asyncio.Event) -> None:
-    node.pipe(position).silent_for("30s").into(silent)
+    node.pipe(position).silent_after("30s").into(silent)
 
 
 async def test_a_silent_truck(mesh: SimulatedMesh) -> None:

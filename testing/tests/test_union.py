@@ -33,7 +33,7 @@ async def test_a_window_waits_for_each_route_of_a_union(mesh: SimulatedMesh, see
     async def centre(node: mf.Node, stop: Any) -> None:
         trips = node.pipe(NORTH).filter(mf.value > 0).map(lambda seats: Trip("a", seats)).union(SOUTH)
         by_zone = trips.filter(mf.field("seats") < 4).key_by(mf.field("zone"))
-        by_zone.window(width="10s", aggregate=mf.count()).into(TOTALS, failover=seed % 2 == 1)
+        by_zone.tumbling_window("10s", aggregate=mf.count()).into(TOTALS, failover=seed % 2 == 1)
         await stop.wait()
 
     north, south, _ = await mesh.start("north", "south", centre)
@@ -68,4 +68,6 @@ async def test_a_window_waits_for_each_route_of_a_union(mesh: SimulatedMesh, see
 def test_the_declared_types_are_checked_behind_a_union() -> None:
     east = mf.route("east/taxi/trips", Trip)
     with mf.Graph() as graph, pytest.raises(WiringError, match="zone"):
-        graph.pipe(SOUTH).union(east).window(3, aggregate=mf.mean(of=mf.field("zone"))).observe(print)
+        graph.pipe(SOUTH).union(east).sliding_count_window(3, aggregate=mf.mean(of=mf.field("zone"))).observe(
+            print
+        )

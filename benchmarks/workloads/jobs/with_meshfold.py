@@ -85,14 +85,14 @@ class _Worker(Member):
         options: dict[str, Any] = {"partitions": case.partitions} if case.partitions else {"failover": True}
         if case.job == "window":
             aggregate = {"count": mf.count(), "mean": mf.mean(of=mf.field("celsius"))}
-            results = self.node.pipe(readings).window(width="10s", aggregate=aggregate)
+            results = self.node.pipe(readings).tumbling_window("10s", aggregate=aggregate)
         else:
             reading = mf.value[0]
             limit = mf.value[1]
             celsius = reading["celsius"]
             margin = struct(machine=reading["machine"], celsius=celsius, margin=limit["celsius"] - celsius)
             results = self.node.pipe(readings).lookup_join(LIMITS, margin)
-            options |= {"by": dict.fromkeys((readings, LIMITS))} if case.partitions else {}
+            options |= {"key_by": dict.fromkeys((readings, LIMITS))} if case.partitions else {}
         # The lease must outlast the start of a fleet on the same two cores.
         options |= {} if case.is_strict else {"lease": "20s"}
         results.into(_results(case), name="job", **options)

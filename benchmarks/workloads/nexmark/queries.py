@@ -70,31 +70,35 @@ def _selection(graph: Graph) -> Pipeline[Any]:
 def _local_auctions(graph: Graph) -> Pipeline[Any]:
     graph.pipe(PERSONS).filter(field("state").one_of(*LOCAL_STATES)).into(_LOCALS)
     auctions = graph.pipe(AUCTIONS).filter(field("category") == 10)
-    pairs = auctions.interval_join(_LOCALS, "3650d", partition_by=(field("seller"), field("id")))
+    pairs = auctions.interval_join(_LOCALS, "3650d", key_by=(field("seller"), field("id")))
     return pairs.map(expression("[value[1].name, value[1].city, value[1].state, value[0].id]"))
 
 
 def _hot_auctions(graph: Graph) -> Pipeline[Any]:
-    counts = graph.pipe(BIDS).key_by(field("auction")).window(width="10s", slide="2s", aggregate=count())
+    counts = graph.pipe(BIDS).key_by(field("auction")).hopping_window("10s", "2s", aggregate=count())
     leaders = (
-        counts.map(_WITH_KEY).key_by(event_time).window(width="2s", aggregate=top(1, by=value[1], ties=True))
+        counts.map(_WITH_KEY)
+        .key_by(event_time)
+        .tumbling_window("2s", aggregate=top(1, by=value[1], ties=True))
     )
     return leaders.flat_map(list)
 
 
 def _highest_bids(graph: Graph) -> Pipeline[Any]:
-    return graph.pipe(BIDS).window(width="10s", aggregate=top(1, by=field("price"), ties=True)).flat_map(list)
+    return (
+        graph.pipe(BIDS).tumbling_window("10s", aggregate=top(1, by=field("price"), ties=True)).flat_map(list)
+    )
 
 
 def _new_sellers(graph: Graph) -> Pipeline[Any]:
-    pairs = graph.pipe(PERSONS).interval_join(AUCTIONS, "10s", partition_by=(field("id"), field("seller")))
+    pairs = graph.pipe(PERSONS).interval_join(AUCTIONS, "10s", key_by=(field("id"), field("seller")))
     together = pairs.filter(value[0]["ms"] // WINDOW_MS == value[1]["ms"] // WINDOW_MS)
-    once = together.window(width="10s", aggregate=max_by(value[1]["id"]))
+    once = together.tumbling_window("10s", aggregate=max_by(value[1]["id"]))
     return once.map(expression("[value[0].id, value[0].name]"))
 
 
 def _sessions(graph: Graph) -> Pipeline[Any]:
-    return graph.pipe(BIDS).key_by(field("bidder")).window(gap="10s", aggregate=count()).map(_WITH_KEY)
+    return graph.pipe(BIDS).key_by(field("bidder")).session_window("10s", aggregate=count()).map(_WITH_KEY)
 
 
 QUERIES: Final = (

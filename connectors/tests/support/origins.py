@@ -24,7 +24,7 @@ async def check_slower_origin(
         await until(lambda: any(event.value == value for event in readings))
 
     async with bench.gateway(source) as (node, run):
-        node.pipe(NUMBERS).key_by(lambda _: "all").window(width="1s", aggregate=mf.sum_()).into(SUMS)
+        node.pipe(NUMBERS).key_by(lambda _: "all").tumbling_window("1s", aggregate=mf.sum_()).into(SUMS)
         await run.ready(WAIT_S)
         # Times before the connection would be a backlog, for which windows wait anyway.
         start_ms = (int(time.time()) + 2) * 1000

@@ -206,7 +206,7 @@ class Graph(Kernel):
         with the next event, which may reopen a window that has already fired. The call waits for the actors
         that run in threads, event loops or processes.
 
-        >>> operator = graph.pipe(celsius).window(width="1d", aggregate=mean()).into(mirror)
+        >>> operator = graph.pipe(celsius).tumbling_window("1d", aggregate=mean()).into(mirror)
         >>> numbers = graph.publish_many(celsius, [20.0, 22.0])
         >>> graph.finish()
         >>> graph.latest(mirror).value

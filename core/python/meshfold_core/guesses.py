@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
-from typing import NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, cast
 
-__all__ = ("explain_guesses",)
+__all__ = ("KEYS_OF_CONSUMERS", "KEYS_OF_JOINS", "KEYS_OF_WINDOWS", "explain_guesses", "explain_keywords")
 
 C = TypeVar("C", bound=type)
+F = TypeVar("F", bound=Callable[..., Any])
+
+KEYS_OF_CONSUMERS: Final = {
+    **dict.fromkeys(("by", "partition_by"), "use `key_by`"),
+    "by_version": "use `key_version`",
+}
+KEYS_OF_JOINS: Final = dict.fromkeys(("partition_by", "by", "on", "key"), "use `key_by`")
+KEYS_OF_WINDOWS: Final = dict.fromkeys(
+    ("partition_by", "key_by", "by", "key"), "call `key_by` in front of the window"
+)
 
 
 def explain_guesses(advice: Mapping[str, str]) -> Callable[[C], C]:
@@ -28,5 +39,24 @@ def explain_guesses(advice: Mapping[str, str]) -> Callable[[C], C]:
     def decorate(cls: C) -> C:
         setattr(cls, "__getattr__", explain)  # noqa: B010 - type checkers must not see it
         return cls
+
+    return decorate
+
+
+def explain_keywords(advice: Mapping[str, str]) -> Callable[[F], F]:
+    """Decorate a function, so that the `TypeError` for some keyword arguments says what to write instead.
+
+    Its signature does not change.
+    """
+
+    def decorate(function: F) -> F:
+        @functools.wraps(function)
+        def checked(*arguments: Any, **keywords: Any) -> Any:
+            for name in keywords:
+                if name in advice:
+                    raise TypeError(f"{function.__name__}() has no parameter {name!r}: {advice[name]}")
+            return function(*arguments, **keywords)
+
+        return cast("F", checked)
 
     return decorate

@@ -42,7 +42,7 @@ async def app(node: mf.Node, stop: asyncio.Event, inputs: Sequence[mf.Route[Roll
     def add_up(graph: mf.Graph) -> None:
         litres = graph.pipe(inputs[0]).union(*inputs[1:]).map(mf.field("litres"))
         fleet = litres.key_by(lambda _: "fleet")
-        fleet.window(width="10s", idle="5s", aggregate=mf.sum_()).into(totals)
+        fleet.tumbling_window("10s", idle="5s", aggregate=mf.sum_()).into(totals)
 
     @node.pipeline("alarms", failover=True, lease="10s")
     def watch(graph: mf.Graph) -> None:

@@ -15,7 +15,8 @@ averages = mf.route("line-7/kiln/mean", float, retention="1d")
 
 def serve(name: str) -> None:
     node = mf.Node.open(name, context="kiln")
-    node.pipe(readings).window(3, aggregate=mf.mean()).into(averages, name="means", failover=True)
+    means = node.pipe(readings).sliding_count_window(3, aggregate=mf.mean())
+    means.into(averages, name="means", failover=True)
     node.run()
 
 

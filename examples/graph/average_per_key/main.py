@@ -6,7 +6,7 @@ temperature = mf.route("plant/thermal/temperature", float)
 average = mf.route("plant/thermal/average", float)
 
 graph = mf.Graph()
-graph.pipe(temperature).window(3, aggregate=mf.mean(), partition_by=mf.key).into(average)
+graph.pipe(temperature).key_by(mf.key).sliding_count_window(3, aggregate=mf.mean()).into(average)
 graph.observe(average, lambda event: print(f"{event.key}: {event.value:.1f}"))
 
 for kiln, celsius in (("a", 870.0), ("b", 400.0), ("a", 880.0), ("a", 890.0), ("a", 900.0), ("b", 420.0)):

@@ -10,9 +10,7 @@ late = mf.route("press-2/load/late", float)
 S = 1_000_000_000
 
 graph = mf.Graph()
-graph.pipe(load).window(width="10s", aggregate=mf.mean(), out_of_orderness="0s", grace="10s", late=late).into(
-    average
-)
+graph.pipe(load).tumbling_window("10s", aggregate=mf.mean(), grace="10s", late=late).into(average)
 graph.observe(
     average,
     lambda event: print("provisional" if event.provisional else "final", event.value),

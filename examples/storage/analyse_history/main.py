@@ -25,7 +25,7 @@ monday = datetime(2026, 3, 2, tzinfo=UTC)
 
 def add_up(graph: mf.Graph, shortest_km: float = 0) -> None:
     distances = graph.pipe(trips).map(mf.field("km")).filter(mf.value >= shortest_km)
-    distances.window(width="1d", aggregate=mf.sum_()).into(daily)
+    distances.tumbling_window("1d", aggregate=mf.sum_()).into(daily)
 
 
 async def fetch() -> mf.History[Trip]:

@@ -126,7 +126,7 @@ async def test_offset_ids_and_windows_continue_after_a_restart(mesh: LocalMesh) 
         for later in ((), (3, 4, 11)):
             log.readings += [Reading(1.0, time=second * 10**9, id=second) for second in later]
             node = mesh.node("gateway")
-            node.pipe(NUMBERS).window(width="10s", aggregate=count()).into(COUNTS)
+            node.pipe(NUMBERS).tumbling_window("10s", aggregate=count()).into(COUNTS)
             run = node.source("log", log, into=NUMBERS, behind_max=None)
             async with node:
                 await until(lambda: log.acknowledged == len(log.readings))

@@ -52,7 +52,7 @@ async def test_the_rewind_that_status_names_and_a_new_pipeline_count_a_backfill(
     def declare(output: mf.Route[int]) -> None:
         pipe = centre.pipe(FARES).key_by(lambda _: "city") if kind == "shared key" else centre.pipe(FARES)
         times: dict[str, Any] = {"event_time": mf.value * HOUR + start_ns} if kind == "own times" else {}
-        sums = pipe.window(width="1h", aggregate=mf.sum_(), **times)
+        sums = pipe.tumbling_window("1h", aggregate=mf.sum_(), **times)
         sums.into(output, partitions=2 if kind == "partitions" else None)
 
     declare(HOURLY)
@@ -76,7 +76,7 @@ async def test_a_key_waits_for_the_archive_on_another_input_of_a_union(simulated
     archive = mf.route("depot/taxi/archive", int, retention="30d")
     for route, hour in ((FARES, 10), (FARES, 11), (archive, 1), (archive, 11)):
         await depot.publish(route, hour, time=hours_ago(20 - hour), until="broker")
-    centre.pipe(FARES).union(archive).window(width="1h", aggregate=mf.sum_()).into(HOURLY)
+    centre.pipe(FARES).union(archive).tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY)
     await simulated_mesh.advance(10)
     assert await final_values(centre) == [1, 10]
 
@@ -87,7 +87,7 @@ async def test_a_pipeline_that_asks_for_late_events_gets_them_in_a_replay(
     depot, centre = await simulated_mesh.start("depot", "centre")
     for hour in (10, 11, 1):
         await depot.publish(FARES, hour, time=hours_ago(20 - hour), until="broker")
-    centre.pipe(FARES).window(width="1h", aggregate=mf.sum_(), late=LATE).into(HOURLY)
+    centre.pipe(FARES).tumbling_window("1h", aggregate=mf.sum_(), late=LATE).into(HOURLY)
     await simulated_mesh.advance(10)
     assert await final_values(centre) == [10]
     assert [event.value for event in await centre.history(LATE)] == [1]
@@ -102,7 +102,7 @@ async def test_a_rewind_stops_instead_of_tainting_the_windows_that_wait_for_a_wr
     count = 10_000
 
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
-        sums = node.pipe(FARES).window(width="1h", aggregate=mf.sum_())
+        sums = node.pipe(FARES).tumbling_window("1h", aggregate=mf.sum_())
         sums.into(HOURLY, name="hourly", failover=True, state_bytes=state_bytes)
 
     depot, _ = await mesh.start("depot", ("centre", centre))

@@ -29,7 +29,7 @@ async def test_at_the_state_limit_the_oldest_windows_become_final_after_a_warnin
     mesh = simulated_mesh
     start_ns = minutes_ago(1300)
     worker, active, offline = await mesh.start("worker", "gateway-1", "gateway-2")
-    totals = worker.pipe(ENERGY).key_by(mf.key).window(width="1m", aggregate=mf.sum_())
+    totals = worker.pipe(ENERGY).key_by(mf.key).tumbling_window("1m", aggregate=mf.sum_())
     totals.results("final").into(RESULTS, name="minutes", failover=True, state_bytes=STATE_BYTES)
     await offline.publish(ENERGY, 0.0, key="meter-0", time=start_ns, until="broker")
     await active.share(ENERGY).ready()
@@ -62,7 +62,7 @@ async def test_a_device_that_invents_keys_or_origins_stops_no_window_of_another(
     mesh = simulated_mesh
     start_ns = minutes_ago(10)
     worker, honest, broken = await mesh.start("worker", "truck-1", "truck-2")
-    sums = worker.pipe(FUEL).window(width="1m", aggregate=mf.sum_())
+    sums = worker.pipe(FUEL).tumbling_window("1m", aggregate=mf.sum_())
     sums.into(RESULTS, name="sums", failover=True, state_bytes=STATE_BYTES)
     await broken.share(FUEL.of(broken.name)).ready()
     for step in range(12):
@@ -96,7 +96,7 @@ async def test_a_stage_that_would_wait_for_a_whole_fleet_requires_a_choice(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     office = await simulated_mesh.start("office")
-    totals = office.pipe(FUEL).key_by(lambda _: "fleet").window(width="1m", aggregate=mf.sum_())
+    totals = office.pipe(FUEL).key_by(lambda _: "fleet").tumbling_window("1m", aggregate=mf.sum_())
     with pytest.raises(WiringError, match='results\\("first"\\)'):
         totals.filter(mf.value > 90).into(RESULTS)
     totals.results("first").filter(mf.value > 90).into(RESULTS)
@@ -104,7 +104,7 @@ async def test_a_stage_that_would_wait_for_a_whole_fleet_requires_a_choice(
 
 async def test_time_passes_behind_the_first_results_of_a_quiet_fleet(simulated_mesh: SimulatedMesh) -> None:
     def declare(node: mf.Node) -> None:
-        totals = node.pipe(FUEL).key_by(lambda _: "fleet").window(width="2s", aggregate=mf.sum_())
+        totals = node.pipe(FUEL).key_by(lambda _: "fleet").tumbling_window("2s", aggregate=mf.sum_())
         totals.results("first").filter(mf.value > 0.5).debounce("20s").into(RESULTS)
 
     _, truck = await simulated_mesh.start(("office", app_of(declare)), "truck-1")

@@ -72,7 +72,7 @@ class Chain:
             lambda node: (
                 node.pipe(FUEL)
                 .map(lambda litres: min(litres, self.limit))
-                .window(width="1m", aggregate=mf.sum_())
+                .tumbling_window("1m", aggregate=mf.sum_())
                 .map(int)
                 .into(MINUTES, name="minutes", **options)
             )
@@ -83,7 +83,7 @@ class Chain:
             self.handled.append((event.value, Taint.STATE_RECOMPUTED in event.taints))
 
         def hours(node: mf.Node) -> None:
-            node.pipe(MINUTES).window(width="1h", aggregate=mf.sum_()).map(int).into(
+            node.pipe(MINUTES).tumbling_window("1h", aggregate=mf.sum_()).map(int).into(
                 HOURS, name="hours", **options
             )
 
@@ -164,7 +164,7 @@ async def test_one_command_corrects_the_chain(simulated_mesh: SimulatedMesh, opt
 
     replayed = chain.panel.stream(HOURS, since="first")
     assert [(await anext(replayed)).value for _ in range(4)] == [11, 10, 3, 4]
-    doubled = chain.panel.pipe(MINUTES).window(width="2h", aggregate=mf.sum_()).stream(since="first")
+    doubled = chain.panel.pipe(MINUTES).tumbling_window("2h", aggregate=mf.sum_()).stream(since="first")
     assert [await anext(doubled) for _ in range(2)] == [21, 7]
     # A superseded result still has its lineage.
     await mesh.command(f"why {before[0].id}")
@@ -383,7 +383,7 @@ async def test_a_replay_from_the_outbox_includes_the_last_progress_report(
 
     def declare(node: mf.Node) -> None:
         capped = node.pipe(fuel).map(lambda litres: min(litres, chain.limit))
-        capped.window(width="1s", aggregate=mf.sum_()).map(int).into(MINUTES, name="minutes")
+        capped.tumbling_window("1s", aggregate=mf.sum_()).map(int).into(MINUTES, name="minutes")
 
     worker, chain.panel = await mesh.start(("w1", app(declare)), "panel")
     await worker.publish(fuel, 9)

@@ -53,15 +53,15 @@ def hourly(*inputs: Route[int], is_union: bool = True, width: str = "1h", **opti
         for route in () if is_union else inputs:
             graph.pipe(route).into(BOTH)
         pipe = graph.pipe(inputs[0]).union(*inputs[1:]) if is_union else graph.pipe(BOTH)
-        pipe.window(width=width, aggregate=mf.sum_()).map(int).into(RESULTS)
+        pipe.tumbling_window(width, aggregate=mf.sum_()).map(int).into(RESULTS)
 
-    by: Any = dict.fromkeys(inputs) if "partitions" in options else None
-    return lambda node: node.pipeline("sums", by=by, **options)(build)
+    key_by: Any = dict.fromkeys(inputs) if "partitions" in options else None
+    return lambda node: node.pipeline("sums", key_by=key_by, **options)(build)
 
 
 def total(route: Route[int], count: int, name: str | None = None, **options: Any) -> Declare:
     return lambda node: node.pipeline("sums", **options)(
-        lambda graph: graph.pipe(route).window(count, aggregate=sum).into(RESULTS, name=name)
+        lambda graph: graph.pipe(route).sliding_count_window(count, aggregate=sum).into(RESULTS, name=name)
     )
 
 
@@ -107,7 +107,7 @@ async def test_a_rebuild_joins_with_a_latest_table(plant: Plant, options: dict[s
         return lambda node: (
             node.pipe(NUMBERS)
             .lookup_join(FACTORS, lambda number, factor: number * factor)
-            .window(width=width, aggregate=sum)
+            .tumbling_window(width, aggregate=sum)
             .into(RESULTS, name="sums", **options)
         )
 
@@ -212,7 +212,7 @@ async def test_status_shows_the_progress_of_a_rebuild(plant: Plant) -> None:
         lambda node: (
             node.pipe(NUMBERS)
             .map(fails_at_three)
-            .window(2, aggregate=sum)
+            .sliding_count_window(2, aggregate=sum)
             .into(RESULTS, name="sums", retry=mf.Retry(100))
         )
     )

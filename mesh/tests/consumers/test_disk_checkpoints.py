@@ -166,7 +166,9 @@ async def test_consumers_share_their_transactions(
 
 async def test_the_state_is_encrypted(simulated_mesh: SimulatedMesh) -> None:
     feed, worker = await simulated_mesh.start("feed", "worker")
-    consumer = worker.pipeline("words")(lambda graph: graph.pipe(WORDS).window(5, aggregate=len).into(SUMS))
+    consumer = worker.pipeline("words")(
+        lambda graph: graph.pipe(WORDS).sliding_count_window(5, aggregate=len).into(SUMS)
+    )
     await feed.publish(WORDS, "confidential")
     await simulated_mesh.until(lambda: consumer.counters["read"])
     await simulated_mesh.stop("worker")

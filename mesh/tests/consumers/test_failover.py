@@ -325,8 +325,10 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
         await asyncio.gather(*(stack.enter_async_context(one) for one in voters.values()))
         a, b = [await stack.enter_async_context(worker(three, name)) for name in ("worker-a", "worker-b")]
         consumers = [
-            node.pipeline("totals", by=value, partitions=3)(
-                lambda graph: graph.pipe(source).window(9, aggregate=sum, partition_by=value).into(TOTALS)
+            node.pipeline("totals", key_by=value, partitions=3)(
+                lambda graph: (
+                    graph.pipe(source).key_by(value).sliding_count_window(9, aggregate=sum).into(TOTALS)
+                )
             )
             for node in (a, b)
         ]

@@ -34,7 +34,7 @@ def sleeping(seconds: Callable[[int], float]) -> Callable[[int], int]:
 async def test_partitions_keep_their_leases_while_all_are_slow(plant: Plant) -> None:
     await plant.store(range(400))
     build = doubling(sleeping(lambda number: 0.02))
-    await plant.workers(lambda node: node.pipeline("sums", by=int, partitions=6)(build))
+    await plant.workers(lambda node: node.pipeline("sums", key_by=int, partitions=6)(build))
     await plant.mesh.until(lambda: len(plant.results) == 400, within=12)
     assert sorted(plant.results) == list(range(0, 800, 2))
 
@@ -53,7 +53,7 @@ async def test_an_event_whose_outputs_fit_no_commit_becomes_a_dead_letter(plant:
 
 async def test_an_event_that_fits_no_state_becomes_a_dead_letter(plant: Plant) -> None:
     def build(graph: Graph) -> None:
-        graph.pipe(LABELS).window(10, aggregate=len).into(RESULTS)
+        graph.pipe(LABELS).sliding_count_window(10, aggregate=len).into(RESULTS)
 
     await plant.store([b"a", bytes(2**21), b"b"], LABELS)
     await plant.workers(failover_pipeline(build, state_bytes=2**20))
@@ -91,14 +91,14 @@ async def test_a_by_function_that_ends_its_process_stops_the_consumer_until_it_i
             threading.Event().wait()
         return number
 
-    await plant.workers(lambda node: node.pipeline("sums", by=crash_at_3, partitions=1)(doubling()))
+    await plant.workers(lambda node: node.pipeline("sums", key_by=crash_at_3, partitions=1)(doubling()))
     await plant.store([0])
     await plant.has([0])
     await plant.store(range(1, 5))
     await plant.mesh.advance(30)
     problems = str((await plant.mesh.status()).problems)
     assert "no node is known to run sums" in problems and "w1 is silent: check its process" in problems
-    await plant.deploy(lambda node: node.pipeline("sums", by=int, partitions=1)(doubling()))
+    await plant.deploy(lambda node: node.pipeline("sums", key_by=int, partitions=1)(doubling()))
     await plant.has([0, 2, 4, 6, 8])
 
 
@@ -126,10 +126,10 @@ async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> 
     clicks = route("plant", "web", "clicks", schema=Schema.of(dict[str, str], name="click"), retention="7d")
 
     def build(graph: Graph) -> None:
-        graph.pipe(clicks).window(1000, aggregate=len, partition_by=field("user")).into(RESULTS)
+        graph.pipe(clicks).key_by(field("user")).sliding_count_window(1000, aggregate=len).into(RESULTS)
 
     def declare(node: Any, **options: int) -> object:
-        return node.pipeline("sums", by=field("user"), partitions=3, **options)(build)
+        return node.pipeline("sums", key_by=field("user"), partitions=3, **options)(build)
 
     await plant.source.share(clicks).ready()
     await plant.workers(lambda node: declare(node, state_bytes=2**20))
@@ -147,7 +147,7 @@ async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> 
 
 
 def totals(graph: Graph) -> None:
-    graph.pipe(NUMBERS).window(100, aggregate=sum_()).map(int).into(RESULTS)
+    graph.pipe(NUMBERS).sliding_count_window(100, aggregate=sum_()).map(int).into(RESULTS)
 
 
 @pytest.mark.soak_variants
@@ -157,7 +157,7 @@ async def test_a_rewind_empties_the_state_and_a_forward_seek_keeps_it(plant: Pla
 
     def declare(node: Any) -> object:
         if partitions:
-            return node.pipeline("sums", by=lambda number: 0, partitions=partitions)(totals)
+            return node.pipeline("sums", key_by=lambda number: 0, partitions=partitions)(totals)
         return node.pipeline("sums", failover=True)(totals)
 
     await plant.workers(declare)
@@ -175,7 +175,7 @@ async def test_a_rewind_empties_the_state_and_a_forward_seek_keeps_it(plant: Pla
 
 async def test_the_lag_of_a_partition_has_the_events_of_all_keys_behind_its_offset(plant: Plant) -> None:
     build = doubling(sleeping(lambda number: 0.5))
-    await plant.workers(lambda node: node.pipeline("sums", by=int, partitions=2)(build))
+    await plant.workers(lambda node: node.pipeline("sums", key_by=int, partitions=2)(build))
     await plant.store(range(100))
     await plant.mesh.advance(5)
     rows = (await plant.mesh.command("consumer ls --json")).json["consumers"]
@@ -191,7 +191,7 @@ async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(pl
 
     def build(graph: Graph) -> None:
         checked = graph.pipe(NUMBERS).map(lambda number: 1 // 0 if number in broken else number)
-        checked.window(width="2s", aggregate=len).into(RESULTS)
+        checked.tumbling_window("2s", aggregate=len).into(RESULTS)
 
     await plant.workers(failover_pipeline(build))
     await plant.store([1, 2])
@@ -211,8 +211,8 @@ async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_
     mesh = plant.mesh
 
     def build(graph: Graph) -> None:
-        windows = graph.pipe(NUMBERS).window(
-            width="2s", aggregate=len, event_time=lambda second: second * 10**9
+        windows = graph.pipe(NUMBERS).tumbling_window(
+            "2s", aggregate=len, event_time=lambda second: second * 10**9
         )
         windows.into(RESULTS)
 

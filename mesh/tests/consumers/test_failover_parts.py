@@ -136,7 +136,7 @@ def test_placement_is_even_and_mostly_stays(nodes: int) -> None:
 @pytest.mark.seeds(range(5))
 def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
     def build(graph: Graph) -> None:
-        graph.pipe(NUMBERS).window(width="10ns", aggregate=mean()).into(MEANS)
+        graph.pipe(NUMBERS).tumbling_window("10ns", aggregate=mean()).into(MEANS)
         graph.pipe(NUMBERS).start_with(7).scan(lambda total, one: total + one, 0).into(TOTALS)
 
     chance = random.Random(seed)
@@ -179,7 +179,9 @@ def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order
     rows = route("hub", "in", "rows", schema=Schema.of(list[int], name="row"), retention="7d")
 
     def old(graph: Graph) -> object:
-        return graph.pipe(rows).window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)
+        return (
+            graph.pipe(rows).sliding_count_window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)
+        )
 
     host = Host(failover_pipeline(old))
     source = Graph()

@@ -186,7 +186,7 @@ async def test_a_window_is_retried_and_then_only_its_result_is_skipped(job: Job)
     await job.start(
         lambda graph: (
             graph.pipe(NUMBERS)
-            .window(width="10s", aggregate=lambda values: broken(flaky(sum(values))))
+            .tumbling_window("10s", aggregate=lambda values: broken(flaky(sum(values))))
             .into(RESULTS)
         )
     )
@@ -221,7 +221,7 @@ async def test_a_timer_is_retried_and_then_skipped(job: Job) -> None:
 async def test_a_result_that_the_clock_causes_follows_the_policy(job: Job) -> None:
     flaky = Check(1, times=2)
     broken = Check(2)
-    await job.start(lambda graph: graph.pipe(NUMBERS).silent_for("2s").map(flaky).map(broken).into(RESULTS))
+    await job.start(lambda graph: graph.pipe(NUMBERS).silent_after("2s").map(flaky).map(broken).into(RESULTS))
     await job.publish([1, 2, 3], keys="abc")
     await job.has(1, 3)
     (reason,) = await job.reasons()

@@ -34,7 +34,7 @@ def totals(partitions: int, **options: Any) -> App:
     options |= {"partitions": partitions} if partitions else {"failover": True}
     return app_of(
         lambda node: (
-            node.pipe(FUEL).window(width="10s", aggregate=mf.sum_()).into(RESULTS, name="job", **options)
+            node.pipe(FUEL).tumbling_window("10s", aggregate=mf.sum_()).into(RESULTS, name="job", **options)
         )
     )
 

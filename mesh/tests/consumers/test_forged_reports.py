@@ -22,9 +22,9 @@ STOLEN = LITRES.of("thief")
 
 
 async def centre_app(node: mf.Node, stop: asyncio.Event) -> None:
-    node.pipe(LITRES).window(width="2s", aggregate=mf.sum_()).into(SUMS, name="sums")
+    node.pipe(LITRES).tumbling_window("2s", aggregate=mf.sum_()).into(SUMS, name="sums")
     shared = node.pipe(LITRES).key_by(lambda _: "all")
-    shared.window(width="2s", idle="3s", aggregate=mf.sum_()).into(TOTALS, name="totals")
+    shared.tumbling_window("2s", idle="3s", aggregate=mf.sum_()).into(TOTALS, name="totals")
 
 
 async def start(mesh: SimulatedMesh) -> tuple[mf.Node, mf.Node]:

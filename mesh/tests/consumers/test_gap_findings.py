@@ -35,9 +35,9 @@ async def test_late_events_are_reported_until_they_are_accepted_or_have_expired(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     def declare(node: mf.Node) -> None:
-        node.pipe(NUMBERS).window(width="1s", aggregate=len).into(RESULTS, name="drops", partitions=2)
-        node.pipe(NUMBERS).window(width="1s", aggregate=len).into(BRIEF, name="brief")
-        node.pipe(NUMBERS).window(width="1s", aggregate=len, late=LATE).into(KEPT, name="keeps")
+        node.pipe(NUMBERS).tumbling_window("1s", aggregate=len).into(RESULTS, name="drops", partitions=2)
+        node.pipe(NUMBERS).tumbling_window("1s", aggregate=len).into(BRIEF, name="brief")
+        node.pipe(NUMBERS).tumbling_window("1s", aggregate=len, late=LATE).into(KEPT, name="keeps")
 
     plant = await Plant.start(simulated_mesh)
     await plant.workers(declare)
@@ -71,7 +71,7 @@ async def test_a_dead_letter_taints_its_own_result_behind_a_route(
 
     def declare(node: mf.Node) -> None:
         node.pipe(NUMBERS).map(checked).into(KEPT, name="check", retry=mf.Retry(0))
-        node.pipe(KEPT).window(width="1h", aggregate=sum).into(RESULTS, name="sums")
+        node.pipe(KEPT).tumbling_window("1h", aggregate=sum).into(RESULTS, name="sums")
 
     simulated_mesh.allow_failures("out of range")
     plant = await Plant.start(simulated_mesh)
@@ -94,14 +94,14 @@ async def test_a_dead_letter_taints_its_own_result_behind_a_route(
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize(
-    "options", [{}, {"partitions": 2, "by": {NUMBERS: None, PRICES: None}}], ids=["disk", "partitions"]
+    "options", [{}, {"partitions": 2, "key_by": {NUMBERS: None, PRICES: None}}], ids=["disk", "partitions"]
 )
 async def test_the_rewind_that_status_names_applies_a_corrected_and_a_late_price(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
 ) -> None:
     def declare(node: mf.Node) -> None:
         cents = node.pipe(NUMBERS).lookup_join(PRICES, mf.value[0] * mf.value[1])
-        cents.window(width="1h", aggregate=sum).into(RESULTS, name="bills", **options)
+        cents.tumbling_window("1h", aggregate=sum).into(RESULTS, name="bills", **options)
 
     plant = await Plant.start(simulated_mesh)
     await plant.workers(declare)

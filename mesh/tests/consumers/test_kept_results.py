@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
+from core.tests.window_kinds import windowed
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
 
@@ -37,12 +38,12 @@ async def finding(plant: Plant) -> str:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.parametrize("options", [{}, {"failover": True}, {"partitions": 2, "by": line}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"failover": True}, {"partitions": 2, "key_by": line}], ids=str)
 async def test_a_backfill_adds_its_windows_and_names_those_that_have_a_result(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
 ) -> None:
     def declare(node: mf.Node) -> None:
-        totals = node.pipe(BRIEF).key_by(line).window(width="2s", aggregate=sum)
+        totals = node.pipe(BRIEF).key_by(line).tumbling_window("2s", aggregate=sum)
         totals.into(RESULTS, name="sums", **options)
         node.pipe(RESULTS).map(abs).into(COPIES, name="copies")
 
@@ -76,7 +77,7 @@ async def test_a_window_that_has_lost_some_of_its_input_keeps_its_result(
     simulated_mesh: SimulatedMesh, old: dict[str, Any], new: dict[str, Any]
 ) -> None:
     def version(extent: dict[str, Any]) -> Any:
-        return lambda node: node.pipe(BRIEF).window(**extent, aggregate=sum).into(RESULTS, name="sums")
+        return lambda node: windowed(node.pipe(BRIEF), **extent, aggregate=sum).into(RESULTS, name="sums")
 
     mesh = simulated_mesh
     plant = await Plant.start(mesh)

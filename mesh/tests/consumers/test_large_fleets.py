@@ -80,7 +80,7 @@ class Fleet:
 
 
 def add_up(node: mf.Node, **options: Any) -> None:
-    windows = node.pipe(LITRES).key_by(lambda _: "all").window(width="1h", aggregate=mf.sum_())
+    windows = node.pipe(LITRES).key_by(lambda _: "all").tumbling_window("1h", aggregate=mf.sum_())
     windows.into(TOTALS, name="totals", **options)
 
 
@@ -175,7 +175,7 @@ async def test_a_checkpoint_has_only_the_devices_that_have_changed(
 
     @centre.pipeline("both", failover=failover)
     def both(graph: mf.Graph) -> None:
-        graph.pipe(LITRES).window(width="1h", aggregate=mf.sum_()).into(TOTALS)
+        graph.pipe(LITRES).tumbling_window("1h", aggregate=mf.sum_()).into(TOTALS)
         # Each copy is released by a checkpoint.
         graph.pipe(LITRES).into(mf.route("centre/flow/copies", int, retention="30d"))
 

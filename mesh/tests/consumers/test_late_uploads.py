@@ -78,9 +78,9 @@ async def test_an_upload_counts_in_windows_timers_and_state_also_behind_a_route(
     )
 
     def declare(node: mf.Node) -> None:
-        node.pipe(FUEL).window(width="1m", aggregate=mf.sum_()).into(direct)
+        node.pipe(FUEL).tumbling_window("1m", aggregate=mf.sum_()).into(direct)
         node.pipe(FUEL).map(mf.value * 1.0).into(litres)
-        node.pipe(litres).window(width="1m", aggregate=mf.sum_()).into(chained)
+        node.pipe(litres).tumbling_window("1m", aggregate=mf.sum_()).into(chained)
         node.pipe(FUEL).process(_drive, 0.0, on_timer=_end_tour).into(tours)
         node.pipe(FUEL).scan(lambda total, km: total + km, 0.0, expire="90s").into(totals)
 
@@ -103,8 +103,8 @@ async def test_an_offline_gateway_delays_no_alarm_of_another(simulated_mesh: Sim
     raised: list[bool] = []
 
     def declare(node: mf.Node) -> None:
-        means = node.pipe(FUEL).window(width="1s", aggregate=mf.mean())
-        lowest = means.window(3, aggregate=mf.min_(), full_only=True)
+        means = node.pipe(FUEL).tumbling_window("1s", aggregate=mf.mean())
+        lowest = means.sliding_count_window(3, aggregate=mf.min_(), full_only=True)
         lowest.map(mf.value > 90).distinct().into(too_high, name="alarm", failover=True)
         node.on(too_high, name="horn")(lambda is_high: raised.append(is_high))
 
@@ -127,7 +127,7 @@ async def test_new_partitions_repeat_no_result_although_a_truck_is_parked(
         return app_of(
             lambda node: (
                 node.pipe(FUEL)
-                .window(width="2s", aggregate=mf.sum_(), idle="4s")
+                .tumbling_window("2s", aggregate=mf.sum_(), idle="4s")
                 .into(RESULTS, name="sums", **options)
             )
         )
@@ -161,7 +161,7 @@ async def test_a_device_that_has_stopped_does_not_make_a_replay_keep_the_windows
         )
         await mesh.advance(0.2)
     worker = await mesh.start("worker")
-    windows = worker.pipe(energy).window(width="1m", aggregate=mf.sum_())
+    windows = worker.pipe(energy).tumbling_window("1m", aggregate=mf.sum_())
     windows.into(RESULTS, name="minutes", failover=True, state_bytes=2**20)
     await mesh.advance(15)
     results = [event for event in await active.history(RESULTS) if event.value and not event.provisional]

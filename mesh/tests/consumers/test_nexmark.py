@@ -63,7 +63,7 @@ def test_in_one_graph_whichever_input_is_ahead(order: str, size: int) -> None:
 
 
 def declare_in_partitions(node: Node, query: Query, partitions: int) -> None:
-    declare = node.pipeline(query.name, by=dict(query.keys), partitions=partitions)
+    declare = node.pipeline(query.name, key_by=dict(query.keys), partitions=partitions)
     if query.number != 5:
         declare(query.install)
         return

@@ -170,7 +170,9 @@ async def test_a_backward_seek_replaces_the_dead_letters_and_no_redrive_doubles_
     feed, worker = await mesh.start("feed", "worker")
     sums = list[int]()
     feed.on(SUMS, name="results")(sums.append)
-    windows = worker.pipe(NUMBERS).map(check).window(width="10s", aggregate=lambda values: check(sum(values)))
+    windows = (
+        worker.pipe(NUMBERS).map(check).tumbling_window("10s", aggregate=lambda values: check(sum(values)))
+    )
     windows.into(SUMS, name="sums", retry=mf.Retry(100, backoff_max=1))
     for number, time_s in ((100, 1), (1, 2), (2, 3), (50, 30)):
         await feed.publish(NUMBERS, number, time=(1_893_000_000 + time_s) * 10**9)

@@ -33,8 +33,8 @@ def unevenly(number: int) -> int:
     return number
 
 
-def version(partitions: int, by: Any = remainder, **options: Any) -> Declare:
-    options |= {"by": by, "partitions": partitions} if partitions else {"failover": True}
+def version(partitions: int, key_by: Any = remainder, **options: Any) -> Declare:
+    options |= {"key_by": key_by, "partitions": partitions} if partitions else {"failover": True}
     return lambda node: node.pipe(NUMBERS).map(unevenly).into(RESULTS, name="sums", **options)
 
 
@@ -108,7 +108,7 @@ async def test_another_function_is_refused_at_different_offsets_and_the_advice_w
     await start_backlog(plant, version(3))
     await plant.deploy(changed)
     await plant.mesh.advance(3)
-    assert "the earlier `by` with partitions=1" in " ".join((await plant.mesh.status()).problems)
+    assert "the earlier `key_by` with partitions=1" in " ".join((await plant.mesh.status()).problems)
     await plant.deploy(version(1))
     await plant.mesh.until(lambda: len(plant.results) >= COUNT)
     await plant.deploy(changed)
@@ -155,7 +155,7 @@ async def test_a_handler_changes_its_partitions_and_keeps_its_dead_letters(plant
         await plant.store(range(100 * step, 100 * step + 100))
         await plant.mesh.advance(1)
         for worker in ("w1", "w2"):
-            await plant.deploy(handler(partitions=partitions, by=remainder), worker)
+            await plant.deploy(handler(partitions=partitions, key_by=remainder), worker)
             await plant.mesh.advance(1)
     await plant.mesh.until(lambda: len(handled) >= 192)
     assert sorted(handled, key=remainder) == sorted(set(range(200)) - broken, key=remainder)

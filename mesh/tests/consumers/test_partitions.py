@@ -71,7 +71,7 @@ async def test_three_nodes_share_the_keys_of_a_handler_in_order_and_a_kill_loses
     failing = {7, 100}
 
     def declare(node: mf.Node) -> None:
-        @node.on(NUMBERS, name="sums", partitions=6, by=value % 20, concurrency=4)
+        @node.on(NUMBERS, name="sums", partitions=6, key_by=value % 20, concurrency=4)
         async def handle(number: int) -> None:
             await asyncio.sleep(0.02 * (number % 3))
             if number in failing:
@@ -103,7 +103,7 @@ async def test_a_partition_that_moves_to_a_new_node_finishes_its_call_and_repeat
     handled: list[tuple[str, int]] = []
 
     def declare(node: mf.Node) -> None:
-        @node.on(NUMBERS, name="sums", partitions=2, by=value)
+        @node.on(NUMBERS, name="sums", partitions=2, key_by=value)
         async def handle(number: int) -> None:
             begun.append(number)
             await asyncio.sleep(0.5)
@@ -133,9 +133,9 @@ async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_
 
     def declare(node: mf.Node) -> object:
         if kind == "handler":
-            return consumer(kind, by=key, partitions=5)(node)
+            return consumer(kind, key_by=key, partitions=5)(node)
         counts = node.pipe(NUMBERS).key_by(key).scan(mf.count())
-        return counts.into(RESULTS, name="sums", by=key, partitions=5)
+        return counts.into(RESULTS, name="sums", key_by=key, partitions=5)
 
     await plant.workers(declare, declare)
     await plant.mesh.advance(3)
@@ -182,7 +182,7 @@ async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_oth
 
     plant.mesh.allow_failures("a bug")
     await store(0, 100)
-    await plant.workers(consumer("pipeline", check, by=key, partitions=4))
+    await plant.workers(consumer("pipeline", check, key_by=key, partitions=4))
     await plant.mesh.until(lambda: len(plant.results) == 100)
     assert set(calls.values()) == {1}
     await store(100, 700)
@@ -246,7 +246,7 @@ async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> N
         return number // (number not in broken)
 
     plant.mesh.allow_failures("ZeroDivisionError")
-    declare = consumer(kind, check, by=value, partitions=4, retry=mf.Retry(100, backoff=1, factor=1))
+    declare = consumer(kind, check, key_by=value, partitions=4, retry=mf.Retry(100, backoff=1, factor=1))
     await plant.workers(declare, declare)
     await plant.mesh.advance(3)
     await plant.source.publish(NUMBERS, 1, until="processed", timeout=5)
@@ -265,7 +265,7 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
         plant.results.clear()
 
     await plant.store(range(6))
-    await plant.workers(consumer(kind, by=value, partitions=3, since="last"))
+    await plant.workers(consumer(kind, key_by=value, partitions=3, since="last"))
     await has(5)
     await plant.mesh.command("consumer rewind sums --yes")
     await has(*range(6))
@@ -293,12 +293,12 @@ async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant)
         for table in (PRICES, rate, fee):
             bills = bills.lookup_join(table, lambda bill, part: bill + part)
         bills.into(RESULTS)
-        graph.pipe(NUMBERS).silent_for("5s").into(silent)
+        graph.pipe(NUMBERS).silent_after("5s").into(silent)
 
     silences = plant.collect(silent)
     await plant.store([100], PRICES)
     await plant.store([20], rate)
-    await plant.workers(lambda node: node.pipeline("sums", by={NUMBERS: None}, partitions=3)(build))
+    await plant.workers(lambda node: node.pipeline("sums", key_by={NUMBERS: None}, partitions=3)(build))
     await plant.mesh.advance(3)
     await plant.source.publish(fee, 10)
     await plant.mesh.advance(1)
@@ -313,17 +313,17 @@ async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant)
 async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(
     plant: Plant, device: str | None, partitioned: int
 ) -> None:
-    by: dict[Route[Any], None] = dict.fromkeys([NUMBERS, PRICES][:partitioned])
+    key_by: dict[Route[Any], None] = dict.fromkeys([NUMBERS, PRICES][:partitioned])
     await plant.workers(
         lambda node: (
             node.pipe(NUMBERS)
             .join_latest(PRICES, combine=max)
-            .into(RESULTS, name="sums", by=by, partitions=2)
+            .into(RESULTS, name="sums", key_by=key_by, partitions=2)
         )
     )
     await plant.source.publish(NUMBERS, 1, device=device, until="broker")
     await plant.mesh.advance(5)
-    assert "leave the route out of by=" in (await plant.mesh.command("consumer show sums --json")).out
+    assert "leave the route out of key_by=" in (await plant.mesh.command("consumer show sums --json")).out
 
 
 async def test_a_join_that_is_partitioned_by_device_applies_a_value_to_all_its_keys(plant: Plant) -> None:
@@ -331,7 +331,9 @@ async def test_a_join_that_is_partitioned_by_device_applies_a_value_to_all_its_k
         graph.pipe(NUMBERS).join_latest(PRICES, combine=max).into(RESULTS)
 
     await plant.workers(
-        lambda node: node.pipeline("sums", by={NUMBERS: mf.device, PRICES: mf.device}, partitions=2)(build)
+        lambda node: node.pipeline("sums", key_by={NUMBERS: mf.device, PRICES: mf.device}, partitions=2)(
+            build
+        )
     )
     await plant.source.publish(NUMBERS, 0, device="press", until="broker")
     for number in range(8):
@@ -346,7 +348,7 @@ async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Pl
             if with_prices:
                 graph.pipe(NUMBERS).lookup_join(PRICES, lambda _, price: price).into(bills_route)
 
-        return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=2)(build)
+        return lambda node: node.pipeline("sums", key_by={NUMBERS: int}, partitions=2)(build)
 
     bills_route = route("plant", "shop", "bills", schema=Schema.int(), retention="7d")
     bills = plant.collect(bills_route)
@@ -371,7 +373,7 @@ async def test_the_windows_of_a_partition_close_by_the_events_of_another(
 
     def sums(graph: Graph) -> None:
         graph.pipe(NUMBERS).filter(value > 0).into(positive)
-        graph.pipe(positive).window(width="1s", aggregate=sum_()).into(RESULTS)
+        graph.pipe(positive).tumbling_window("1s", aggregate=sum_()).into(RESULTS)
 
     await plant.workers(lambda node: node.pipeline("sums", partitions=3)(sums))
     bridge = await plant.source.share(NUMBERS).ready()
@@ -388,10 +390,10 @@ async def test_the_windows_of_a_partition_close_by_the_events_of_another(
 
 async def test_keys_that_differ_between_nodes_are_a_problem(plant: Plant) -> None:
     def declare(node: mf.Node) -> object:
-        return consumer("pipeline", by=lambda number: f"{node.name} {number}", partitions=2)(node)
+        return consumer("pipeline", key_by=lambda number: f"{node.name} {number}", partitions=2)(node)
 
     await plant.workers(declare, declare)
     await plant.mesh.advance(3)
     await plant.store(range(8))
     await plant.mesh.advance(2)
-    assert "`by` of sums gives different keys on w2" in " ".join((await plant.mesh.status()).problems)
+    assert "`key_by` of sums gives different keys on w2" in " ".join((await plant.mesh.status()).problems)

@@ -30,7 +30,7 @@ async def plant(simulated_mesh: SimulatedMesh) -> Plant:
 
 
 def total(pipe: Pipeline[int]) -> Pipeline[Any]:
-    return pipe.window(5, aggregate=sum_())
+    return pipe.sliding_count_window(5, aggregate=sum_())
 
 
 def program(stages: Stages, **options: Any) -> Callable[[Any], object]:
@@ -59,9 +59,9 @@ async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> Non
 @pytest.mark.parametrize(
     ("stages", "result"),
     [
-        (lambda pipe: pipe.window(2, aggregate=sum_()), 12),
-        (lambda pipe: total(pipe).window(1, aggregate=sum_()), 13),
-        (lambda pipe: pipe.window(5, aggregate=sum_(), partition_by=value), 10),
+        (lambda pipe: pipe.sliding_count_window(2, aggregate=sum_()), 12),
+        (lambda pipe: total(pipe).sliding_count_window(1, aggregate=sum_()), 13),
+        (lambda pipe: pipe.key_by(value).sliding_count_window(5, aggregate=sum_()), 10),
         (lambda pipe: pipe.scan(sum_()), 13),
     ],
     ids=["smaller window", "further window", "other key", "other kind"],
@@ -96,7 +96,7 @@ async def test_an_added_operator_is_rebuilt_and_keeps_its_numbers_over_a_rollbac
 async def test_a_new_input_starts_at_its_first_event(plant: Plant, partitions: int) -> None:
     def declare(build: Callable[[Graph], object]) -> Callable[[Any], object]:
         if partitions:
-            return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=partitions)(build)
+            return lambda node: node.pipeline("sums", key_by={NUMBERS: int}, partitions=partitions)(build)
         return failover_pipeline(build)
 
     def with_prices(graph: Graph) -> None:
@@ -114,11 +114,11 @@ async def test_a_new_input_starts_at_its_first_event(plant: Plant, partitions: i
     assert await plant.mesh.until(lambda: bills) == [21]
 
 
-def by_key(by: Any, **options: Any) -> Callable[[Any], object]:
+def by_key(key_by: Any, **options: Any) -> Callable[[Any], object]:
     def build(graph: Graph) -> None:
-        graph.pipe(NUMBERS).window(9, aggregate=len, partition_by=value).into(RESULTS)
+        graph.pipe(NUMBERS).key_by(value).sliding_count_window(9, aggregate=len).into(RESULTS)
 
-    return lambda node: node.pipeline("sums", by=by, partitions=3, **options)(build)
+    return lambda node: node.pipeline("sums", key_by=key_by, partitions=3, **options)(build)
 
 
 async def test_other_keys_rebuild_the_state(plant: Plant) -> None:
@@ -142,7 +142,7 @@ async def test_another_version_of_by_rebuilds_the_state(plant: Plant) -> None:
     await plant.workers(at_least(0))
     await plant.store(range(30))
     await plant.has([1] * 30)
-    await plant.deploy(at_least(8, by_version=2))
+    await plant.deploy(at_least(8, key_version=2))
     await plant.store(range(8))
     await plant.has([1] * 30 + [2] * 8)
 
@@ -161,9 +161,9 @@ async def test_an_edit_of_by_keeps_the_state_unless_its_version_or_a_recent_key_
 
 def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
     def build(graph: Graph) -> None:
-        graph.pipe(NUMBERS).window(9, aggregate=len, partition_by=value).into(RESULTS)
+        graph.pipe(NUMBERS).key_by(value).sliding_count_window(9, aggregate=len).into(RESULTS)
 
-    return lambda node: node.pipeline("sums", by=int, partitions=partitions, **options)(build)
+    return lambda node: node.pipeline("sums", key_by=int, partitions=partitions, **options)(build)
 
 
 async def test_another_number_of_partitions_rebuilds_the_state(plant: Plant) -> None:
@@ -184,7 +184,7 @@ async def test_another_number_of_partitions_rebuilds_the_state(plant: Plant) -> 
 
 async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant) -> None:
     def version(build: Callable[[Graph], object]) -> Callable[[Any], object]:
-        return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=3)(build)
+        return lambda node: node.pipeline("sums", key_by={NUMBERS: int}, partitions=3)(build)
 
     def with_prices(graph: Graph) -> None:
         doubling()(graph)

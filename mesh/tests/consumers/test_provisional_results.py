@@ -275,9 +275,9 @@ async def test_a_returning_truck_corrects_old_totals_but_not_the_latest_one(
     current = mf.route("depot/fuel/current", int, latest=True)
     depot, near, far = await mesh.start("depot", "near", "far")
     for output in (TOTALS, current):
-        depot.pipe(litres).key_by(lambda _: "fleet").window(width="1m", aggregate=mf.sum_(), idle="10s").into(
-            output
-        )
+        depot.pipe(litres).key_by(lambda _: "fleet").tumbling_window(
+            "1m", aggregate=mf.sum_(), idle="10s"
+        ).into(output)
     final: list[int] = []
     depot.on(current, name="final")(final.append)
     start = (await near.publish(mf.route("near/clock/now", int), 0)).time // MINUTE_NS * MINUTE_NS

@@ -40,11 +40,11 @@ async def test_a_scan_without_its_expired_input_is_reported_and_passed_on(
 ) -> None:
     def build(graph: mf.Graph) -> None:
         graph.pipe(BRIEF).scan(lambda total, number: total + number, 0).into(RESULTS)
-        graph.pipe(BRIEF).window(width="2s", aggregate=sum).into(SUMS)
+        graph.pipe(BRIEF).tumbling_window("2s", aggregate=sum).into(SUMS)
 
     def declare(node: mf.Node) -> None:
         node.pipeline("sums")(build)
-        node.pipe(RESULTS).window(width="2s", aggregate=max).into(ROLL_UP, name="roll-up")
+        node.pipe(RESULTS).tumbling_window("2s", aggregate=max).into(ROLL_UP, name="roll-up")
         node.pipe(SUMS).scan(max, 0).into(PEAKS, name="peaks")
 
     plant = await Plant.start(simulated_mesh)
@@ -74,8 +74,8 @@ async def test_complete_windows_after_expired_input_are_no_finding(simulated_mes
     numbers = NUMBERS.with_options(retention_events=6)
 
     def declare(node: mf.Node) -> None:
-        node.pipe(numbers).window(width="2s", aggregate=sum).into(SUMS, name="sums")
-        node.pipe(SUMS).window(width="8s", aggregate=sum).into(ROLL_UP, name="roll-up")
+        node.pipe(numbers).tumbling_window("2s", aggregate=sum).into(SUMS, name="sums")
+        node.pipe(SUMS).tumbling_window("8s", aggregate=sum).into(ROLL_UP, name="roll-up")
 
     plant = await Plant.start(simulated_mesh)
     await plant.workers(declare)
@@ -140,7 +140,7 @@ async def test_a_new_window_whose_input_has_all_expired_is_a_gap(simulated_mesh:
     await publish(plant, 2, numbers)
     await plant.mesh.advance(40)
     await plant.deploy(
-        lambda node: node.pipe(numbers).window(width="2d", aggregate=sum).into(SUMS, name="sums")
+        lambda node: node.pipe(numbers).tumbling_window("2d", aggregate=sum).into(SUMS, name="sums")
     )
     assert len(await findings(plant)) == 1
     assert "rebuild" in {gap.reason for gap in (await plant.source.history(SUMS)).gaps}
@@ -149,5 +149,5 @@ async def test_a_new_window_whose_input_has_all_expired_is_a_gap(simulated_mesh:
 @pytest.mark.parametrize(("every", "days"), [("1d", 1), ("1mo", 31), ("2y", 731)])
 def test_expired_input_affects_a_calendar_window_only_for_its_length(every: str, days: int) -> None:
     with mf.Graph() as graph:
-        graph.pipe(BRIEF).window(every=every, aggregate=sum).into(SUMS)
+        graph.pipe(BRIEF).calendar_window(every, aggregate=sum).into(SUMS)
         assert days <= window_ns(graph) / (86_400 * 10**9) < days + 2

@@ -41,7 +41,7 @@ async def test_expiry_neither_hides_an_offline_truck_nor_revives_a_retired_one(
         await first.publish(fuel.of("truck-1"), 1.0)
         if not is_retired:
             await second.publish(fuel.of("truck-2"), 10.0)
-        office.pipe(fuel).key_by(lambda _: "fleet").window(width="4s", aggregate=mf.sum_()).into(
+        office.pipe(fuel).key_by(lambda _: "fleet").tumbling_window("4s", aggregate=mf.sum_()).into(
             TOTALS, name="total"
         )
         await mesh.advance(30)
@@ -78,7 +78,7 @@ async def test_a_truck_that_has_joined_late_keeps_no_earlier_window_open(
         return total
 
     fleet = office.pipe(FUEL).map(take).key_by(lambda _: "fleet")
-    sums = fleet.window(width="1m", aggregate=mf.sum_())
+    sums = fleet.tumbling_window("1m", aggregate=mf.sum_())
     sums.map(record).into(TOTALS)
     await mesh.until(lambda: len(taken) == 65 * 60)
     assert taken_at_results[0] < 55 * 60
@@ -93,7 +93,7 @@ async def test_a_rewind_waits_for_an_offline_site_whose_events_have_expired(
     await mesh.link(centre, routes=["*/engine/fuel"], options='copy_retention = "1h"')
     office = await centre.start("office")
     fleet = office.pipe(FUEL.at_site("local")).key_by(lambda _: "fleet")
-    fleet.window(width="4s", aggregate=mf.sum_()).into(TOTALS, name="total")
+    fleet.tumbling_window("4s", aggregate=mf.sum_()).into(TOTALS, name="total")
     await second.publish(FUEL.of("truck-2"), 100.0, until="replicated")
     await mesh.advance(15)
     with mesh.disconnect("truck-2"):

@@ -39,7 +39,7 @@ def slow_sum(total: int, number: int) -> int:
 
 def build(graph: mf.Graph, numbers: mf.Route[int] = NUMBERS, width: str = "4s") -> None:
     # Without `late`, a replay would count the late readings.
-    graph.pipe(numbers).window(width=width, aggregate=mf.sum_(), late=LATE).map(int).into(SUMS)
+    graph.pipe(numbers).tumbling_window(width, aggregate=mf.sum_(), late=LATE).map(int).into(SUMS)
     graph.pipe(SUMS).hysteresis(low=40, high=120).into(ALARMS)
     graph.pipe(numbers).scan(slow_sum, 0).into(RESULTS)
     graph.pipe(numbers).map(abs).into(COPIES)
@@ -171,7 +171,9 @@ async def test_an_unchanged_operator_keeps_the_state_of_expired_events(plant: Pl
 
     def totals(*outputs: Any) -> Any:
         return lambda node: node.pipeline("sums")(
-            lambda graph: [graph.pipe(numbers).window(9, aggregate=sum).into(output) for output in outputs]
+            lambda graph: [
+                graph.pipe(numbers).sliding_count_window(9, aggregate=sum).into(output) for output in outputs
+            ]
         )
 
     await plant.workers(totals(RESULTS))
@@ -335,7 +337,7 @@ async def test_a_device_with_a_future_time_does_not_make_the_fleet_partial(plant
     good, bad = await mesh.start("good", "bad")
     await plant.workers(
         lambda node: node.pipeline("sums")(
-            lambda graph: graph.pipe(fleet).window(width="4s", aggregate=mf.sum_()).map(int).into(SUMS)
+            lambda graph: graph.pipe(fleet).tumbling_window("4s", aggregate=mf.sum_()).map(int).into(SUMS)
         )
     )
     await good.publish(fleet.of("good"), 1)

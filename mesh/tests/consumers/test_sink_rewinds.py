@@ -51,7 +51,9 @@ class Plant:
     async def deploy(self, width: str, factor: int) -> None:
         def declare(node: mf.Node) -> None:
             sums = (
-                node.pipe(LITRES).map(lambda litres: litres * factor).window(width=width, aggregate=mf.sum_())
+                node.pipe(LITRES)
+                .map(lambda litres: litres * factor)
+                .tumbling_window(width, aggregate=mf.sum_())
             )
             sums.map(int).into(SUMS, name="sums", **self.options)
 
@@ -138,7 +140,7 @@ async def test_a_sink_next_to_a_running_pipeline_writes_each_result_once(
     table.batch = 100
     truck, db = await mesh.start("truck", "db")
     factor = 1
-    sums = db.pipe(LITRES).map(lambda litres: litres * factor).window(width="1m", aggregate=mf.sum_())
+    sums = db.pipe(LITRES).map(lambda litres: litres * factor).tumbling_window("1m", aggregate=mf.sum_())
     sums.map(int).into(SUMS, name="sums")
     db.sink("sums-table", table, of=SUMS, failover=failover)
 

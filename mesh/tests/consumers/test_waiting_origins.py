@@ -19,7 +19,7 @@ TOTALS = mf.route("shared/fuel/totals", float, retention="30d")
 
 def total_of(node: mf.Node, route: mf.Route[float]) -> None:
     fleet = node.pipe(route).key_by(lambda _: "fleet")
-    fleet.window(width="2s", aggregate=mf.sum_(), idle="3s").into(TOTALS, name="total")
+    fleet.tumbling_window("2s", aggregate=mf.sum_(), idle="3s").into(TOTALS, name="total")
 
 
 async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
@@ -107,7 +107,7 @@ async def test_a_roll_up_of_a_fleet_total_names_that_consumer_and_no_healthy_tru
 ) -> None:
     async def office(node: mf.Node, stop: asyncio.Event) -> None:
         total_of(node, FUEL)
-        node.pipe(TOTALS).window(width="4s", aggregate=mf.sum_(), idle="3s").into(LITRES, name="roll-up")
+        node.pipe(TOTALS).tumbling_window("4s", aggregate=mf.sum_(), idle="3s").into(LITRES, name="roll-up")
 
     mesh = simulated_mesh
     _, first, second = await mesh.start(office, "truck-1", "truck-2")

@@ -31,21 +31,21 @@ def hours(event: mf.Event[Any]) -> tuple[float | None, ...]:
 
 
 def hourly(pipe: Any) -> Any:
-    return pipe.window(width="1h", aggregate=mf.mean())
+    return pipe.tumbling_window("1h", aggregate=mf.mean())
 
 
 @pytest.mark.parametrize(
     ("build", "wanted"),
     [
         (hourly, [(22, 23)]),
-        (lambda pipe: pipe.window(width="2h", slide="1h", aggregate=mf.mean()), [(21, 23), (22, 24)]),
-        (lambda pipe: pipe.window(every="1d", zone="Europe/Berlin", aggregate=mf.mean()), [(-1, 23)]),
-        (lambda pipe: pipe.window(gap="1h", aggregate=mf.mean()), [(22.25, 23.5)]),
-        (lambda pipe: pipe.window(width="1h", aggregate=sum), [(22, 23)]),
+        (lambda pipe: pipe.hopping_window("2h", "1h", aggregate=mf.mean()), [(21, 23), (22, 24)]),
+        (lambda pipe: pipe.calendar_window("1d", zone="Europe/Berlin", aggregate=mf.mean()), [(-1, 23)]),
+        (lambda pipe: pipe.session_window("1h", aggregate=mf.mean()), [(22.25, 23.5)]),
+        (lambda pipe: pipe.tumbling_window("1h", aggregate=sum), [(22, 23)]),
         (lambda pipe: hourly(pipe).filter(mf.value > 0).map(lambda mean: 2 * mean).distinct(), [(22, 23)]),
         (lambda pipe: hourly(pipe).results("first").filter(bool), [(22, 23)]),
-        (lambda pipe: hourly(pipe).window(width="1d", aggregate=mf.mean()), [(0, 24)]),
-        (lambda pipe: hourly(pipe).window(3, aggregate=mf.mean()), [(None, None)]),
+        (lambda pipe: hourly(pipe).tumbling_window("1d", aggregate=mf.mean()), [(0, 24)]),
+        (lambda pipe: hourly(pipe).sliding_count_window(3, aggregate=mf.mean()), [(None, None)]),
         (lambda pipe: hourly(pipe).map(mf.mean(3)), [(None, None)]),
         (lambda pipe: hourly(pipe).scan(mf.sum_()), [(None, None)]),
         (lambda pipe: pipe, [(None, None)] * 2),

@@ -38,7 +38,7 @@ SUMS = mf.route("shared/tank/sums", int, retention="7d")
 
 def summing(r: mf.Route[int], width: str = "10s", **options: Any) -> Any:
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(r).window(width=width, aggregate=mf.sum_()).map(int).into(SUMS, name="sums", **options)
+        node.pipe(r).tumbling_window(width, aggregate=mf.sum_()).map(int).into(SUMS, name="sums", **options)
 
     return office_app
 
@@ -190,7 +190,7 @@ async def test_only_the_window_that_reaches_before_the_start_is_tainted(
         start = datetime.fromtimestamp(time.time() - 0.5, UTC)
         await truck.publish(FLEET.of("truck-1"), litres, until="broker")
     output = mf.route("office/tank/sums", int)
-    office.graph.pipe(FLEET).window(width="4s", aggregate=mf.sum_()).map(int).into(output)
+    office.graph.pipe(FLEET).tumbling_window("4s", aggregate=mf.sum_()).map(int).into(output)
     results = office.graph.stream(output)
     office.read(FLEET, since="last" if since == "last" else start)
     first = await anext(results)
@@ -330,7 +330,7 @@ async def publish_and_lose(mesh: SimulatedMesh, name: str, r: mf.Route[int], val
 @pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("fate", "options"),
-    [("accepted", {}), ("refilled", {"partitions": 2, "by": {FLEET: mf.device}}), ("read before", {})],
+    [("accepted", {}), ("refilled", {"partitions": 2, "key_by": {FLEET: mf.device}}), ("read before", {})],
 )
 async def test_lookups_are_tainted_while_the_store_lacks_the_last_version_of_a_table(
     simulated_mesh: SimulatedMesh, fate: str, options: dict[str, Any]

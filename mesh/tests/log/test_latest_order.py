@@ -70,7 +70,7 @@ async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: 
 async def test_the_correction_of_an_old_window_is_not_the_latest_value(simulated_mesh: SimulatedMesh) -> None:
     kiln, running, new = await simulated_mesh.start("kiln", "panel-1", "panel-2")
     sums = mf.route("plant/kiln/sums", int, retention="7d")
-    kiln.pipe(RETAINED).window(width="1m", aggregate=mf.sum_(), grace="3m").into(sums, name="sums")
+    kiln.pipe(RETAINED).tumbling_window("1m", aggregate=mf.sum_(), grace="3m").into(sums, name="sums")
     finals = collect(running, sums)
     running.read(sums, latest=True)
     start = (time.time_ns() // MINUTE - 9) * MINUTE

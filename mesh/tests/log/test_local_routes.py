@@ -132,7 +132,7 @@ async def test_a_reset_and_a_seek_rebuild_the_state_from_it(mesh: SimulatedMesh)
     async def in_fours(node: Node, stop: asyncio.Event) -> None:
         @node.pipeline("totals")
         def build(graph: Graph) -> None:
-            graph.pipe(RAW).window(4, full_only=True, aggregate=mf.sum_()).into(TOTALS)
+            graph.pipe(RAW).sliding_count_window(4, full_only=True, aggregate=mf.sum_()).into(TOTALS)
 
     edge = await mesh.restart("edge", in_fours)
     await edge.publish(RAW, 4, until="processed")
@@ -200,7 +200,7 @@ async def test_why_and_export_work_on_its_machine_and_name_the_node_elsewhere(
 
     async def app(node: Node, stop: asyncio.Event) -> None:
         node.pipe(RAW).map(lambda number: 2 * number).into(doubled)
-        node.pipe(doubled).window(20, full_only=True, aggregate=mf.sum_()).into(TOTALS)
+        node.pipe(doubled).sliding_count_window(20, full_only=True, aggregate=mf.sum_()).into(TOTALS)
 
     edge, office = await mesh.start(("edge", app), "office")
     for number in range(20):

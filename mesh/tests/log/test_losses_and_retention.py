@@ -17,7 +17,7 @@ TOTALS = mf.route("office/water/totals", int, retention="1d")
 
 
 async def count_readings(node: mf.Node, stop: asyncio.Event) -> None:
-    node.pipe(LITRES).map(lambda _: 1).window(width="10s", aggregate=mf.sum_()).into(TOTALS, name="count")
+    node.pipe(LITRES).map(lambda _: 1).tumbling_window("10s", aggregate=mf.sum_()).into(TOTALS, name="count")
 
 
 async def upload_backlog(mesh: SimulatedMesh, meter: mf.Node) -> None:

@@ -224,7 +224,7 @@ async def test_a_join_of_refilled_events_is_tainted_and_reported(
     await publish(meter, [9], prices)
     await publish(meter, [10])
 
-    options: dict[str, Any] = {"by": {ENERGY: int}, "partitions": 1} if case == "partitioned" else {}
+    options: dict[str, Any] = {"key_by": {ENERGY: int}, "partitions": 1} if case == "partitioned" else {}
     office.pipe(ENERGY).join_latest(prices, combine=max).into(bills, name="bills", **options)
     office.pipe(ENERGY).into(copies, name="copies")
     await mesh.advance("10s")

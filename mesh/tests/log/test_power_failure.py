@@ -177,7 +177,7 @@ async def test_work_on_another_host_stores_its_state_and_results_again(
 
     def declare(node: mf.Node) -> object:
         if partitions:
-            return node.pipeline("sums", by=lambda _: "all", partitions=partitions, lease=20)(build)
+            return node.pipeline("sums", key_by=lambda _: "all", partitions=partitions, lease=20)(build)
         return node.pipeline("sums", failover=True, lease=20)(build)
 
     async def worker(node: mf.Node, stop: asyncio.Event) -> None:

@@ -40,7 +40,7 @@ async def start_sums(mesh: SimulatedMesh, name: str, r: mf.Route[int] = LITRES) 
 
     async def app(node: mf.Node, stop: asyncio.Event) -> None:
         values.clear()
-        windows = node.pipe(r).window(width="10s", aggregate=mf.sum_())
+        windows = node.pipe(r).tumbling_window("10s", aggregate=mf.sum_())
         collecting = asyncio.ensure_future(collect(windows.stream(since="first"), values))
         await stop.wait()
         collecting.cancel()
@@ -146,7 +146,7 @@ async def test_a_restarted_node_goes_on_reporting_until_the_route_is_purged(
 async def test_a_window_in_the_graph_of_a_reader_gets_the_reports(simulated_mesh: SimulatedMesh) -> None:
     edge, office = await simulated_mesh.start("edge", "office")
     sums = mf.route("office/tank/sums", int)
-    office.graph.pipe(LITRES).window(width="10s", aggregate=mf.sum_()).into(sums)
+    office.graph.pipe(LITRES).tumbling_window("10s", aggregate=mf.sum_()).into(sums)
     values: list[int] = []
     office.graph.observe(sums, lambda event: values.append(event.value))
     office.read(LITRES)
@@ -255,9 +255,9 @@ async def test_a_partition_whose_only_truck_is_retired_delays_no_total(
     totals = mf.route("shared/tank/totals", int, retention="7d")
 
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(FLEET).window(width=f"{width_s}s", aggregate=mf.sum_()).map(int).into(sums, partitions=2)
+        node.pipe(FLEET).tumbling_window(f"{width_s}s", aggregate=mf.sum_()).map(int).into(sums, partitions=2)
         fleet = node.pipe(sums).key_by(lambda _: "fleet")
-        fleet.window(width="2s", aggregate=mf.sum_()).map(int).into(totals)
+        fleet.tumbling_window("2s", aggregate=mf.sum_()).map(int).into(totals)
 
     async def final_sum() -> int:
         await mesh.advance(10 + 3 * width_s)
@@ -297,10 +297,10 @@ async def test_a_roll_up_on_a_gateway_feeds_one_at_another_site(simulated_mesh: 
     totals: list[int] = []
 
     async def edge_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(LITRES).window(width="10s", aggregate=mf.sum_()).into(sums)
+        node.pipe(LITRES).tumbling_window("10s", aggregate=mf.sum_()).into(sums)
 
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(sums.at_site("local")).window(width="1m", aggregate=mf.sum_()).into(total)
+        node.pipe(sums.at_site("local")).tumbling_window("1m", aggregate=mf.sum_()).into(total)
         node.on(total, name="totals")(totals.append)
 
     centre = await mesh.add_site("centre")

@@ -119,7 +119,7 @@ async def test_a_pipeline_takes_a_postponed_checkpoint_when_a_producer_begins_to
     reader = sensor if is_local else await simulated_mesh.start("reader")
     sums = mf.route(f"{reader.name}/line/sum", int, retention="7d")
     shared = sensor.share(COUNTS)
-    reader.pipe(COUNTS).key_by(mf.value).window(width="1h", aggregate=mf.sum_()).into(sums)
+    reader.pipe(COUNTS).key_by(mf.value).tumbling_window("1h", aggregate=mf.sum_()).into(sums)
     for _ in range(3):
         sensor.graph.publish_many(COUNTS, list(range(1000)))
         await simulated_mesh.advance(4)

@@ -59,7 +59,7 @@ async def worker(node: mf.Node, stop: asyncio.Event) -> None:
 
 async def office(node: mf.Node, stop: asyncio.Event) -> None:
     shared = node.pipe(BILL).key_by(lambda _: "all")
-    shared.window(width=f"{WIDTH_S}s", idle=WIDTH_S, aggregate=mf.count()).into(TOTALS, name="totals")
+    shared.tumbling_window(f"{WIDTH_S}s", idle=WIDTH_S, aggregate=mf.count()).into(TOTALS, name="totals")
 
 
 def running(mesh: SimulatedMesh, name: str) -> mf.Node:

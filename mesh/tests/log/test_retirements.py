@@ -128,7 +128,9 @@ def hostile_report() -> bytes:
 async def test_no_result_waits_for_what_a_retired_node_has_reported(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     office, truck, stolen = await mesh.start("office", "truck-1", "truck-2")
-    office.pipe(FLEET).key_by(lambda _: "fleet").window(width="4s", aggregate=mf.sum_()).map(int).into(SUMS)
+    office.pipe(FLEET).key_by(lambda _: "fleet").tumbling_window("4s", aggregate=mf.sum_()).map(int).into(
+        SUMS
+    )
     await store_report(stolen, FLEET.of("truck-2"), 1, hostile_report())
     mesh.kill(stolen)
     await mesh.command("node retire truck-2")

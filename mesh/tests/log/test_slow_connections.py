@@ -102,7 +102,7 @@ async def failover_pipeline(node: Node, got: Callable[[bytes], object]) -> None:
 
 
 async def partitions(node: Node, got: Callable[[bytes], object]) -> None:
-    node.pipeline("sizes", by=lambda value: str(value[0]), partitions=2)(_build(got))
+    node.pipeline("sizes", key_by=lambda value: str(value[0]), partitions=2)(_build(got))
 
 
 async def queue(node: Node, got: Callable[[bytes], object]) -> None:
@@ -294,7 +294,7 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
         if kind == "failover":
             node.pipeline("sizes", failover=True)(build)
         elif kind == "partitions":
-            node.pipeline("sizes", by=lambda value: str(value % 2), partitions=2)(build)
+            node.pipeline("sizes", key_by=lambda value: str(value % 2), partitions=2)(build)
         else:
             async for job in node.queue("sizes", COUNTS).consumer(prefetch=256):
                 keep(job.value)
@@ -349,7 +349,9 @@ async def test_a_failover_pipeline_restores_its_state_over_a_slow_connection(
     office: Office, record_property: Record
 ) -> None:
     def build(got: Callable[[bytes], object]) -> Callable[[Graph], object]:
-        return lambda graph: graph.pipe(BLOBS[0]).map(_keep(got)).window(1000).map(len).into(SIZES)
+        return lambda graph: (
+            graph.pipe(BLOBS[0]).map(_keep(got)).sliding_count_window(1000).map(len).into(SIZES)
+        )
 
     async def first(node: Node, stop: asyncio.Event) -> None:
         node.pipeline("sizes", failover=True)(build(office.got.add))

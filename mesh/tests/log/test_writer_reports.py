@@ -38,7 +38,7 @@ async def start_office(mesh: SimulatedMesh, stages: Any) -> mf.Node:
 
 
 def totals(pipe: Any) -> Any:
-    return pipe.key_by(lambda _: "all").window(width="10s", aggregate=mf.sum_())
+    return pipe.key_by(lambda _: "all").tumbling_window("10s", aggregate=mf.sum_())
 
 
 async def finals(node: mf.Node) -> list[tuple[int, bool]]:
@@ -169,7 +169,7 @@ async def test_a_source_holds_totals_back_while_it_catches_up(
 
 async def test_a_rejected_reading_taints_only_its_own_window(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    office = await start_office(mesh, lambda pipe: pipe.window(width="10s", aggregate=mf.sum_()))
+    office = await start_office(mesh, lambda pipe: pipe.tumbling_window("10s", aggregate=mf.sum_()))
     edge = await mesh.start("edge")
     logger = SimulatedSource()
     start_ns = time.time_ns() // HOUR * HOUR - HOUR
@@ -241,7 +241,7 @@ async def test_a_successor_closes_the_gap_of_a_retirement_as_far_as_it_replays(
         node.source("logger", logger.connector(replays=True), into=LITRES, max_age="1s")
 
     office = await start_office(
-        mesh, lambda pipe: pipe.key_by(lambda _: "all").window(width="1h", aggregate=mf.sum_())
+        mesh, lambda pipe: pipe.key_by(lambda _: "all").tumbling_window("1h", aggregate=mf.sum_())
     )
     _, other = await mesh.start(edge_app, "other")
     await other.publish(FLEET.of("other"), 100)
@@ -326,7 +326,7 @@ async def test_a_clock_that_was_ahead_makes_no_reading_late_once_its_times_have_
     simulated_mesh: SimulatedMesh, fault: str
 ) -> None:
     mesh = simulated_mesh
-    office = await start_office(mesh, lambda pipe: pipe.window(width="10s", aggregate=mf.sum_()))
+    office = await start_office(mesh, lambda pipe: pipe.tumbling_window("10s", aggregate=mf.sum_()))
     edge = await mesh.start("edge")
     await edge.publish(LITRES, 1, until="broker")
     with contextlib.nullcontext() if fault == "refill" else mesh.disconnect("edge"):

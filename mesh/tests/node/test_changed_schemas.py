@@ -289,7 +289,9 @@ async def test_a_device_may_report_another_type(simulated_mesh: SimulatedMesh) -
 
 def windows(schema: Schema[Any]) -> Any:
     def build(graph: Graph) -> None:
-        graph.pipe(orders(schema)).window(2, aggregate=lambda rows: repr(list(rows))).into(SEEN, name="last")
+        graph.pipe(orders(schema)).sliding_count_window(2, aggregate=lambda rows: repr(list(rows))).into(
+            SEEN, name="last"
+        )
 
     return build
 

@@ -156,7 +156,7 @@ async def test_windows_on_a_route_go_on_when_its_producer_restarts(mesh: LocalMe
 
     async with mesh.node("hub") as hub:
         bridge = hub.read(TEMPERATURE)
-        hub.graph.pipe(TEMPERATURE).window(width="10ns", aggregate=count()).observe(seen.append)
+        hub.graph.pipe(TEMPERATURE).tumbling_window("10ns", aggregate=count()).observe(seen.append)
         for life in range(3):
             async with mesh.node("edge") as edge:
                 await edge.share(TEMPERATURE).ready(WAIT_S)

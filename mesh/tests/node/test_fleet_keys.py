@@ -75,7 +75,7 @@ async def test_a_partitioned_table_reaches_every_reading_that_it_applies_to(
 
     office = await simulated_mesh.start("office")
     await office.pipe(TAGS).map(mf.value).into(COPIES).ready()
-    await office.pipeline("limits", partitions=4, by={readings: None, LIMITS: None})(look_up).ready()
+    await office.pipeline("limits", partitions=4, key_by={readings: None, LIMITS: None})(look_up).ready()
     table = {(None, None): 1.0, (None, "load"): 2.0, ("site-2", None): 3.0, ("site-2", "speed"): 4.0}
     for (device, key), limit in table.items():
         await office.publish(LIMITS, limit, device=device, key=key, until="broker")

@@ -93,7 +93,7 @@ async def test_what_needs_a_checkpoint_is_rejected_and_installs_nothing(
         "failover": True,
         "partitions": 2,
         "retry": mf.Retry(1),
-        "by": mf.key,
+        "key_by": mf.key,
         "lease": 9,
     }
     for option, value in options.items():

@@ -26,7 +26,7 @@ QUOTE = mf.call("shop/sales/quote", Order, int)
 
 
 async def shop_app(node: mf.Node, stop: asyncio.Event) -> None:
-    node.pipe(POSITIONS).silent_for("3s").into(SILENT)
+    node.pipe(POSITIONS).silent_after("3s").into(SILENT)
 
     @node.serve(QUOTE)
     async def price(order: Order) -> int:

@@ -50,15 +50,15 @@ async def test_what_cannot_be_a_consumer_is_refused(simulated_mesh: SimulatedMes
         office.pipe(ASKS).into(BILLS, failover=True)
     with pytest.raises(WiringError, match="@node.pipeline"):
         office.pipe(FEES).into(mf.route("office/out/steps", int, layer="internal"))
-    with pytest.raises(WiringError, match="by="):
+    with pytest.raises(WiringError, match="key_by="):
         office.pipe(FEES).key_by(lambda fee: str(fee)).into(BILLS, partitions=2)
     with pytest.raises(WiringError, match="foreign-key join"):
-        office.pipe(FEES).join_latest(SILENT, partition_by=(mf.value, mf.key)).map(sum).into(
-            BILLS, partitions=2, by={FEES: None, SILENT: None}
+        office.pipe(FEES).join_latest(SILENT, key_by=(mf.value, mf.key)).map(sum).into(
+            BILLS, partitions=2, key_by={FEES: None, SILENT: None}
         )
-    looked_up = office.pipe(FEES).lookup_join(SILENT, max, partition_by=(mf.value, mf.key))
+    looked_up = office.pipe(FEES).lookup_join(SILENT, max, key_by=(mf.value, mf.key))
     with pytest.raises(WiringError, match="foreign-key join"):
-        looked_up.scan(mf.sum_()).into(BILLS, partitions=2, by={FEES: mf.value, SILENT: None})
+        looked_up.scan(mf.sum_()).into(BILLS, partitions=2, key_by={FEES: mf.value, SILENT: None})
     with pytest.raises(WiringError, match="node.pipe"):
         office.graph.pipe(FEES).into(BILLS, retry=mf.Retry(2))
     office.pipe(FEES).into(BILLS)
@@ -104,7 +104,7 @@ async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: S
     mesh = simulated_mesh
     north, office = await mesh.start("north", "office")
     bridge = north.share(FEES.of("north"))
-    consumer = office.pipe(FEES).key_by(mf.value).window(width="1h", aggregate=mf.sum_()).into(BILLS)
+    consumer = office.pipe(FEES).key_by(mf.value).tumbling_window("1h", aggregate=mf.sum_()).into(BILLS)
     checkpoints = set[int]()
     for _ in range(30):
         await publish_all_keys()
@@ -125,10 +125,10 @@ async def test_only_keys_that_are_silent_are_reported_after_an_outage(
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
         if outage == "takeover":
             node.pipeline("silence", failover=True)(
-                lambda graph: graph.pipe(FEES).silent_for("15s").into(SILENT)
+                lambda graph: graph.pipe(FEES).silent_after("15s").into(SILENT)
             )
         else:
-            node.pipe(FEES).silent_for("15s").into(SILENT)
+            node.pipe(FEES).silent_after("15s").into(SILENT)
 
     async def send(rounds: int) -> None:
         for _ in range(rounds):
@@ -161,7 +161,7 @@ async def test_only_keys_that_are_silent_are_reported_after_an_outage(
 async def test_status_warns_of_events_that_a_window_drops_as_late(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     north, south, office = await mesh.start("north", "south", "office")
-    office.pipe(FEES).window(width="1s", aggregate=mf.sum_()).into(BILLS)
+    office.pipe(FEES).tumbling_window("1s", aggregate=mf.sum_()).into(BILLS)
     event = await north.publish(FEES.of("north"), 1)
     await mesh.advance(3)
     await south.publish(FEES.of("south"), 2, time=event.time - 60 * 10**9)

@@ -129,9 +129,9 @@ def queues(routes: Routes, graph: mf.Graph) -> None:
 
 def windows(routes: Routes, graph: mf.Graph) -> None:
     values = graph.pipe(routes.left)
-    values.window(2, aggregate=mf.sum_(), full_only=True).into(routes.output("count"))
-    values.window(width="10s", aggregate=mf.sum_()).into(routes.output("time"))
-    values.window(gap="5s", aggregate=mf.sum_()).into(routes.output("session"))
+    values.sliding_count_window(2, aggregate=mf.sum_(), full_only=True).into(routes.output("count"))
+    values.tumbling_window("10s", aggregate=mf.sum_()).into(routes.output("time"))
+    values.session_window("5s", aggregate=mf.sum_()).into(routes.output("session"))
 
 
 def add(left: int, right: int | None) -> int:
@@ -168,7 +168,7 @@ def join_case(key: str | None) -> Case:
 def taints_and_labels(routes: Routes, graph: mf.Graph) -> None:
     left, right, output = routes
     graph.pipe(left).map(lambda value: -value).into(output("map"))
-    graph.pipe(left).window(2, aggregate=mf.sum_(), full_only=True).into(output("window"))
+    graph.pipe(left).sliding_count_window(2, aggregate=mf.sum_(), full_only=True).into(output("window"))
     graph.pipe(left).lookup_join(right, add).into(output("join"))
     repaired = graph.pipe(left).repair(
         "time", cleared=ESTIMATED, added=REPAIRED, proof="a GPS clock", by="worker"

@@ -28,7 +28,9 @@ results = ["guest"]
 
 
 async def monitor_app(node: mf.Node, stop: asyncio.Event) -> None:
-    node.pipe(CELSIUS).filter(mf.value > 0).window(100, aggregate=mf.mean(), full_only=True).into(MEANS)
+    node.pipe(CELSIUS).filter(mf.value > 0).sliding_count_window(
+        100, aggregate=mf.mean(), full_only=True
+    ).into(MEANS)
     node.pipe(MEANS).hysteresis(low=880.0, high=900.0).into(ALARMS)
 
 
@@ -94,7 +96,7 @@ async def test_both_inputs_of_a_join_are_explained(simulated_mesh: SimulatedMesh
     limits = mf.route("kiln/thermal/limit", float, retention="1h")
 
     async def app(node: mf.Node, stop: asyncio.Event) -> None:
-        means = node.pipe(CELSIUS).window(2, aggregate=mf.mean(), full_only=True)
+        means = node.pipe(CELSIUS).sliding_count_window(2, aggregate=mf.mean(), full_only=True)
         means.join_latest(limits, combine=max).into(MEANS)
 
     kiln, monitor, panel = await simulated_mesh.start("kiln", ("monitor", app), "panel")
@@ -131,7 +133,9 @@ async def test_a_search_by_route_finds_the_stored_events_of_stopped_nodes(
     kiln, monitor, panel, guest = await mesh.start("kiln", "monitor", "panel", "guest")
     readings = [await kiln.publish(CELSIUS, degrees, until="broker") for degrees in (870.0, 871.0, 875.0)]
     await kiln.publish(limit, 900.0, until="broker")
-    monitor.pipe(CELSIUS).window(3, aggregate=mf.mean(), full_only=True).into(MEANS, name="mean")
+    monitor.pipe(CELSIUS).sliding_count_window(3, aggregate=mf.mean(), full_only=True).into(
+        MEANS, name="mean"
+    )
     await mesh.advance(5)
     assert len((await panel.diagnostics.find_lineage(route=MEANS)).events) == 1
     await mesh.stop(kiln)

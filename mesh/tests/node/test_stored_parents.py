@@ -38,15 +38,15 @@ Build = Callable[[mf.Graph], object]
 
 def windows(graph: mf.Graph) -> None:
     graph.pipe(LOAD).map(mf.value + 1).into(FIRST)
-    graph.pipe(FIRST).window(4, aggregate=mf.mean(), full_only=True).into(SECOND)
-    graph.pipe(SECOND).window(21, aggregate=mf.max_(), full_only=True).map(float).into(ROWS)
+    graph.pipe(FIRST).sliding_count_window(4, aggregate=mf.mean(), full_only=True).into(SECOND)
+    graph.pipe(SECOND).sliding_count_window(21, aggregate=mf.max_(), full_only=True).map(float).into(ROWS)
 
 
 def sliding(graph: mf.Graph) -> None:
     graph.pipe(LOAD).map(lambda value: value + 1).into(LIVE)
     graph.connect(LIVE, FIRST)
-    graph.pipe(FIRST).window(22, aggregate=mf.mean(), full_only=True).into(SECOND)
-    graph.pipe(SECOND).window(3, aggregate=mf.max_(), full_only=True).into(ROWS)
+    graph.pipe(FIRST).sliding_count_window(22, aggregate=mf.mean(), full_only=True).into(SECOND)
+    graph.pipe(SECOND).sliding_count_window(3, aggregate=mf.max_(), full_only=True).into(ROWS)
 
 
 class Adder(Actor):
@@ -67,7 +67,7 @@ def actors(graph: mf.Graph) -> None:
     net.add("add", Adder)
     net.publish("add.b", 1.0)
     graph.connect(LOAD, net.route("add.a"))
-    graph.pipe(net.route("add.out")).window(24, aggregate=mf.mean(), full_only=True).into(ROWS)
+    graph.pipe(net.route("add.out")).sliding_count_window(24, aggregate=mf.mean(), full_only=True).into(ROWS)
     net.start()
 
 
@@ -105,8 +105,8 @@ async def test_a_result_is_explained_after_a_failover(simulated_mesh: SimulatedM
 
 async def test_overlapping_windows_of_one_key_name_each_input_once(simulated_mesh: SimulatedMesh) -> None:
     def build(graph: mf.Graph) -> None:
-        graph.pipe(LOAD).window(3, aggregate=mf.mean()).into(FIRST)
-        graph.pipe(FIRST).window(70, aggregate=mf.mean(), full_only=True).into(ROWS)
+        graph.pipe(LOAD).sliding_count_window(3, aggregate=mf.mean()).into(FIRST)
+        graph.pipe(FIRST).sliding_count_window(70, aggregate=mf.mean(), full_only=True).into(ROWS)
 
     press, panel = await simulated_mesh.start("press", "panel")
     rows = panel.stream(ROWS)

@@ -34,7 +34,7 @@ SHARED = mf.route("line/in/count", int)
 
 
 async def rolls_up(node: Node, stop: asyncio.Event) -> None:
-    node.pipe(RAW).window(width="1m", aggregate=mf.mean()).into(MEANS)
+    node.pipe(RAW).tumbling_window("1m", aggregate=mf.mean()).into(MEANS)
     while True:
         for tag in ("load", "celsius", "bar", "limit"):
             await node.publish(RAW, 1.5, key=tag)

@@ -208,7 +208,7 @@ def test_the_time_of_storage_at_home_limits_a_clock_that_is_ahead() -> None:
         edge, near = await ship.start("edge", "office")
         far = await centre.start("office")
         for node, route in ((near, LITRES), (far, LITRES.at_site("ship"))):
-            node.pipe(route).window(width="5s", aggregate=mf.sum_()).into(BILLS, name="sums")
+            node.pipe(route).tumbling_window("5s", aggregate=mf.sum_()).into(BILLS, name="sums")
         await edge.publish(LITRES, 0.0, time=time.time_ns(), until="replicated")
         with centre.disconnect("relay"):
             for ahead_s in (0, 600, 0, 0, 0):

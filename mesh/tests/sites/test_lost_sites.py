@@ -37,7 +37,7 @@ async def test_a_rebuilt_site_keeps_its_past_at_the_centre_and_runs_no_order_aga
     old = await harbour.add_site("ship-7")
     await harbour.link(old, routes=["office/{site}/>"], back=["engine/>"], options='offline_max = "2d"')
     office = await harbour.start("office")
-    office.pipe(FUEL.at_site("ship-7")).window(width="10s", aggregate=mf.sum_()).into(SUMS, name="sums")
+    office.pipe(FUEL.at_site("ship-7")).tumbling_window("10s", aggregate=mf.sum_()).into(SUMS, name="sums")
     engine = await old.start("engine")
     done: list[str] = []
     follow_orders(engine, done)

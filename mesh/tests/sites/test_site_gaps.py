@@ -119,7 +119,7 @@ async def test_a_new_consumer_waits_for_an_offline_producer_whose_entries_have_e
         await pass_minutes(mesh, 12)
         office = await centre.start("office")
         fleet = office.pipe(COPY).key_by(lambda _: "fleet")
-        fleet.window(width="10m", aggregate=mf.sum_()).map(int).into(SUMS)
+        fleet.tumbling_window("10m", aggregate=mf.sum_()).map(int).into(SUMS)
         await mesh.advance(10)
         assert await sums(office, None) == []
     assert await wait_for_sums(mesh, office, 1, None) == [6]
@@ -149,7 +149,7 @@ async def test_events_that_a_refill_of_a_copy_lacks_are_a_gap_unless_they_were_r
     office = await centre.start("office")
     truck, other = await mesh.start("truck-1", "truck-2")
     early = mf.route("office/tank/early", int, retention="7d")
-    office.pipe(COPY).window(width="1h", aggregate=mf.sum_()).map(int).into(early)
+    office.pipe(COPY).tumbling_window("1h", aggregate=mf.sum_()).map(int).into(early)
     await truck.publish(COPIES, 1, until="replicated")
     await mesh.stop(truck)
     await mesh.command("node retire truck-1")

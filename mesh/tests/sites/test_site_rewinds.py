@@ -71,7 +71,7 @@ class Ship:
         ship = cls(await centre.add_site(name, voters=voters), minutes)
 
         def declare(edge: mf.Node) -> None:
-            sums = edge.pipe(LITRES).map(ship.calibrated).window(width="1m", aggregate=mf.sum_())
+            sums = edge.pipe(LITRES).map(ship.calibrated).tumbling_window("1m", aggregate=mf.sum_())
             sums.map(int).into(minutes, name="minutes", **options)
 
         if (edge := ship.mesh.node(node) if node == "hub" else None) is None:
@@ -101,7 +101,7 @@ class Ship:
 
 async def start_office(centre: SimulatedMesh, copy: mf.Route[int]) -> mf.Node:
     def declare(node: mf.Node) -> None:
-        node.pipe(copy).window(width="1h", aggregate=mf.sum_()).map(int).into(HOURS, name="hours")
+        node.pipe(copy).tumbling_window("1h", aggregate=mf.sum_()).map(int).into(HOURS, name="hours")
         node.pipe(HOURS).scan(lambda total, litres: total + litres, 0).into(TOTALS, name="totals")
 
     office = await centre.start(("office", app(declare)))

@@ -116,7 +116,7 @@ class Job:
         places: dict[str, dict[str, Any]] = {
             "": {},
             "failover": {"failover": True},
-            "partitions": {"partitions": 2, "by": mf.value % self.keys},
+            "partitions": {"partitions": 2, "key_by": mf.value % self.keys},
         }
         options = places[self.place] | self.options
         self.beside(node)
@@ -152,8 +152,8 @@ class Job:
     def _windows(self, node: mf.Node) -> mf.Pipeline[int]:
         """The count is the time in seconds. Each event is followed by a value that closes its window."""
         closed = self._counting(node).flat_map(lambda value: [value, _counted(value, 0)])
-        return closed.window(
-            width="1s",
+        return closed.tumbling_window(
+            "1s",
             event_time=lambda value: value // BASE * 10**9,
             aggregate=lambda values: self._function(max(values)),
         )

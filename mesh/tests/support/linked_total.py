@@ -23,7 +23,7 @@ async def total_and_reading(centre: SimulatedMesh) -> tuple[str, str]:
     await centre.link(ship, back=["edge/>"])
     edge = await ship.start("edge")
     office = await centre.start("office")
-    edge.pipe(CELSIUS).window(size=2, full_only=True, aggregate=mf.mean()).into(MEANS, name="mean")
+    edge.pipe(CELSIUS).sliding_count_window(2, full_only=True, aggregate=mf.mean()).into(MEANS, name="mean")
     office.pipe(MEANS.at_site("*")).scan(lambda total, mean: total + mean, 0.0).into(TOTALS, name="total")
     await edge.publish(CELSIUS, 200.0)
     reading = await edge.publish(CELSIUS, 900.0)

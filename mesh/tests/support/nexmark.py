@@ -138,31 +138,29 @@ def _sell(state: KeyState[Sale | None]) -> Iterator[Sale | None]:
 
 def _sales(graph: Graph) -> Pipeline[Sale | None]:
     keys = field("id"), field("auction")
-    offers = graph.pipe(AUCTIONS).interval_join(BIDS, after=f"{AUCTION_MS_MAX}ms", partition_by=keys)
+    offers = graph.pipe(AUCTIONS).interval_join(BIDS, after=f"{AUCTION_MS_MAX}ms", key_by=keys)
     return offers.process(_record_bid, None, on_timer=_sell, expire="1m")
 
 
 def _local_auctions(graph: Graph) -> Pipeline[Row]:
     auctions = graph.pipe(AUCTIONS).filter(field("category") == 10)
-    pairs = auctions.interval_join(PERSONS, "3650d", partition_by=(field("seller"), field("id")))
+    pairs = auctions.interval_join(PERSONS, "3650d", key_by=(field("seller"), field("id")))
     local = pairs.filter(lambda pair: pair[1].state in ("OR", "ID", "CA"))
     return local.map(lambda pair: (pair[1].name, pair[1].state, pair[0].id))
 
 
 def _hot_auctions(graph: Graph) -> Pipeline[Leaders]:
     counts = (
-        graph.pipe(BIDS)
-        .key_by(field("auction"))
-        .window(width="10s", slide="2s", aggregate=count(), bounds=True)
+        graph.pipe(BIDS).key_by(field("auction")).hopping_window("10s", "2s", aggregate=count(), bounds=True)
     )
-    leaders = counts.key_by(event_time).window(width="2s", aggregate=top(1, by=field("value"), ties=True))
+    leaders = counts.key_by(event_time).tumbling_window("2s", aggregate=top(1, by=field("value"), ties=True))
     return leaders.map(lambda results: [(result.key, result.value) for result in results])
 
 
 def _new_sellers(graph: Graph) -> Pipeline[Row]:
-    pairs = graph.pipe(PERSONS).interval_join(AUCTIONS, "10s", partition_by=(field("id"), field("seller")))
+    pairs = graph.pipe(PERSONS).interval_join(AUCTIONS, "10s", key_by=(field("id"), field("seller")))
     at_once = pairs.filter(_window_of(value[0]["ms"]) == _window_of(value[1]["ms"]))
-    once = at_once.window(width="10s", aggregate=max_by(value[1]["id"]))
+    once = at_once.tumbling_window("10s", aggregate=max_by(value[1]["id"]))
     return once.map(lambda pair: (pair[0].id, pair[0].name))
 
 
@@ -286,7 +284,7 @@ QUERIES: Final = (
         7,
         lambda graph: (
             graph.pipe(BIDS)
-            .window(width="10s", aggregate=top(1, by=field("price"), ties=True))
+            .tumbling_window("10s", aggregate=top(1, by=field("price"), ties=True))
             .flat_map(list)
         ),
         Bid,
@@ -304,7 +302,7 @@ QUERIES: Final = (
     ),
     Query(
         11,
-        lambda graph: graph.pipe(BIDS).key_by(field("bidder")).window(gap="10s", aggregate=count()),
+        lambda graph: graph.pipe(BIDS).key_by(field("bidder")).session_window("10s", aggregate=count()),
         int,
         {BIDS: field("bidder")},
         f"""select bidder, count(*) from (select bidder, sum(begins)

@@ -22,7 +22,7 @@ def hourly_result(route: Route[float], hour: int) -> Event[float]:
     readings = mf.route("tests/windows/readings", float)
     results: list[Event[float]] = []
     with Graph() as graph:
-        graph.pipe(readings).window(width="1h", aggregate=mf.mean()).into(route)
+        graph.pipe(readings).tumbling_window("1h", aggregate=mf.mean()).into(route)
         graph.observe(route, results.append)
         graph.publish(readings, float(hour), time=hour * HOUR_NS + 5, key="all")
         graph.finish()

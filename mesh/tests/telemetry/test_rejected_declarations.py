@@ -43,9 +43,9 @@ async def check_unready(mesh: SimulatedMesh, node: Node, reason: str) -> None:
 
 def declare(node: Node, size: int, into: Route[Any] = TOTALS, *, failover: bool) -> Any:
     def build(graph: Graph) -> None:
-        graph.pipe(ORDERS).union(LIVE).window(size, aggregate=lambda rows: into.schema.decode(b"1" * 8)).into(
-            into
-        )
+        graph.pipe(ORDERS).union(LIVE).sliding_count_window(
+            size, aggregate=lambda rows: into.schema.decode(b"1" * 8)
+        ).into(into)
 
     return node.pipeline("total", failover=failover)(build)
 

@@ -145,7 +145,7 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(level)
         pipeline = a.pipeline("sums", failover=True, lease=LEASE_S)(
-            lambda graph: graph.pipe(level).window(width="10ns", aggregate=sum_()).into(sums)
+            lambda graph: graph.pipe(level).tumbling_window("10ns", aggregate=sum_()).into(sums)
         )
         await pipeline.ready(WAIT_S)
         results = collect(edge, sums)

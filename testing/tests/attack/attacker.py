@@ -160,11 +160,13 @@ class Attacker:
     async def app(self, node: mf.Node, stop: asyncio.Event) -> None:
         """What the node did before it was stolen."""
         if self._kind == "runner":
-            node.pipe(OWN_INPUT).window(width="2s", aggregate=mf.count()).into(LITRES.of(THIEF), name=THIEF)
+            node.pipe(OWN_INPUT).tumbling_window("2s", aggregate=mf.count()).into(
+                LITRES.of(THIEF), name=THIEF
+            )
 
             @node.pipeline(LINE, failover=True)
             def count(graph: mf.Graph) -> None:
-                graph.pipe(OWN_INPUT).window(width="2s", aggregate=mf.count()).into(OUTPUTS[LINE])
+                graph.pipe(OWN_INPUT).tumbling_window("2s", aggregate=mf.count()).into(OUTPUTS[LINE])
 
             await node.publish(OUTPUTS[SHARED_LINE], 1)
 

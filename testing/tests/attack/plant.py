@@ -109,9 +109,9 @@ class Plant:
         litres = self._litres
         self._seen["stream"].clear()
         self._seen.pop("live", None)
-        node.pipe(litres).window(width=f"{WIDTH_S}s", aggregate=mf.sum_()).into(SUMS, name="own-sums")
+        node.pipe(litres).tumbling_window(f"{WIDTH_S}s", aggregate=mf.sum_()).into(SUMS, name="own-sums")
         shared = node.pipe(litres).key_by(lambda _: "all")
-        shared.window(width=f"{WIDTH_S}s", idle=WIDTH_S, aggregate=mf.count()).into(
+        shared.tumbling_window(f"{WIDTH_S}s", idle=WIDTH_S, aggregate=mf.count()).into(
             TOTALS, name="shared-totals"
         )
 

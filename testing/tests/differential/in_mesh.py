@@ -355,7 +355,7 @@ class _Run:
             further = [self._input(side, site) for side in consumer.further_sides]
             options = {
                 "partitions": consumer.partitions,
-                "by": dict.fromkeys((source, *further)) if further else None,
+                "key_by": dict.fromkeys((source, *further)) if further else None,
             }
         build(node.pipe(source), consumer.stages, self._input(1, site), self._input(2, site)).into(
             output_route(name), name=name, **options

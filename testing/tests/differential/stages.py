@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 import meshfold as mf
+from core.tests.window_kinds import windowed
 from meshfold.core import KeyState, Pipeline, event_time, if_else, increase, time_weighted_mean
 from testing.tests.differential.oracle import AGGREGATES, HIGH, INVALID, LOW, NO_MATCH, Stage, whole
 from testing.tests.differential.pipelines import TIME_WINDOWS
@@ -66,7 +67,7 @@ def build(
         if stage.aggregate:
             reduce = AGGREGATES[stage.aggregate] if stage.in_python else _NATIVE[stage.aggregate]
             record: Any = dict([("first", reduce), ("second", mf.count())][: stage.fields])
-            pipe = pipe.window(aggregate=record or reduce, **_window_options(stage))
+            pipe = windowed(pipe, aggregate=record or reduce, **_window_options(stage))
             pipe = pipe.map(mf.field("first")) if record else pipe
             pipe = pipe.map(mf.value * 1.0) if stage.aggregate == "count" else pipe
             pipe = pipe.map(whole) if stage.aggregate == "time_weighted_mean" else pipe

@@ -127,7 +127,7 @@ class Worker:
         if part == SUMMARIES:
             return node.pipeline(part, state_bytes=STATE_BYTES, **options)(self._summaries)
         if part == TOTALS:
-            options |= {"by": {readings: self._key}, "partitions": PARTITIONS, "state_bytes": STATE_BYTES}
+            options |= {"key_by": {readings: self._key}, "partitions": PARTITIONS, "state_bytes": STATE_BYTES}
             return node.pipeline(part, **options)(self._totals)
         if part == BALANCE:
             return node.pipeline(part, **options)(self._balance)
@@ -155,7 +155,10 @@ class Worker:
         if self._world.install_s:
             time.sleep(self._world.install_s)
         windows = (
-            graph.pipe(self._readings).map(self._check).window(3, aggregate=self._summarise, partition_by=key)
+            graph.pipe(self._readings)
+            .map(self._check)
+            .key_by(key)
+            .sliding_count_window(3, aggregate=self._summarise)
         )
         windows.lookup_join(LIMITS, _with_limit, missing="none").into(results_of(SUMMARIES), name="summaries")
         if self._release.has_alarms:
@@ -163,7 +166,7 @@ class Worker:
             alarms.into(results_of(ALARMS), name="alarms")
         if self._release.has_counts:
             readings = graph.pipe(self._readings).key_by(lambda _: ALL)
-            counts = readings.window(width=f"{COUNTS_WIDTH_NS}ns", aggregate=len, idle=IDLE_S)
+            counts = readings.tumbling_window(f"{COUNTS_WIDTH_NS}ns", aggregate=len, idle=IDLE_S)
             counts.into(COUNTS, name="counts")
 
     def _check(self, reading: Reading) -> Reading:

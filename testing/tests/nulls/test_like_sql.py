@@ -15,6 +15,7 @@ import duckdb
 import pytest
 
 import meshfold as mf
+from core.tests.window_kinds import windowed
 from meshfold import core
 from meshfold.testing import simulate
 from testing.tests.nulls.queries import END_S, FIELDS, SECOND, Query, draw_queries, draw_records
@@ -87,12 +88,12 @@ def pipeline_of(query: Query, pipe: mf.Pipeline[Any, Any], right: mf.Route[Any])
     if query.kind.endswith("window"):
         aggregates = {name: aggregate_of(text) for name, (text, _) in query.columns.items()}
         extent: dict[str, Any] = {"width": "10s"} if query.kind == "window" else {"size": 3}
-        return pipe.key_by(by).window(aggregate=aggregates, **extent)
+        return windowed(pipe.key_by(by), aggregate=aggregates, **extent)
     pair = core.struct(left=mf.field(0, "t"), right=mf.field(1, "t"))
     missing: Any = "none" if query.is_outer else "drop"
     if query.kind == "lookup join":
-        return pipe.lookup_join(right, pair, missing=missing, partition_by=(by, by))
-    return pipe.interval_join(right, "8s", pair, missing=missing, partition_by=(by, by))
+        return pipe.lookup_join(right, pair, missing=missing, key_by=(by, by))
+    return pipe.interval_join(right, "8s", pair, missing=missing, key_by=(by, by))
 
 
 @pytest.mark.seeds(range(6), new=300)

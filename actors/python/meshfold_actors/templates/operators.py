@@ -32,6 +32,7 @@ from meshfold_core.operators.expressions import Aggregate, expression, field, va
 from meshfold_core.operators.message_fields import conversion_shape
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_core.operators.stage import Fold, Stage, computed
+from meshfold_core.operators.windows import check_calendar
 from meshfold_core.schema import Schema
 
 __all__ = ()
@@ -228,7 +229,7 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     Choose time windows with `width`, calendar windows with `every`, session windows with `gap`, or count
     windows with `size`. `aggregate` is `count`, `sum`, `mean`, `min`, `max`, `std`, `median`, `first`,
     `last`, `increase` or `time_weighted_mean`, either alone or with an expression, as in `sum(value.cents)`.
-    A table of aggregates produces a record. The other parameters are those of `Pipeline.window`.
+    A table of aggregates produces a record. For the other parameters, see `Pipeline.tumbling_window`.
 
     An aggregate leaves out null and absent values, so `count(humidity)` counts the others. Without values,
     `count` and `sum` are 0, and the others null, or NaN on a route of `float`. `first` and `last` take any
@@ -244,22 +245,47 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     """
     named = {"": aggregate} if isinstance(aggregate, str) else aggregate
     require(named, "a window needs an aggregate", "name one")
-    reject_unused(
-        "a window of `size`", "`width`, `every` or `gap`", results=size is not None and results is not None
-    )
+    kinds = sum(kind is not None for kind in (size, width, every, gap))
+    require(kinds == 1, "a window needs exactly one kind", "pass exactly one of size, width, every and gap")
+    if size is not None:
+        reject_unused(
+            "a window of `size`",
+            "`width`, `every` or `gap`",
+            results=results is not None,
+            out_of_orderness=event_ns(out_of_orderness, "out_of_orderness") > 0,
+            grace=event_ns(grace, "grace") > 0,
+        )
+    reject_unused("this window", "`width`", slide=slide is not None and width is None)
+    reject_unused("this window", "`every`", zone=zone != "UTC" and every is None)
+    reject_unused("this window", "`width` or `every`", empty=empty and width is None and every is None)
+    check_calendar(every or "", f'pass width="{every}"')
     aggregates = tuple(map(_aggregate, named.values()))
-    options: dict[str, Any] = {"width": width, "slide": slide, "every": every, "zone": zone, "gap": gap}
-    options |= {"out_of_orderness": out_of_orderness, "grace": grace, "idle": idle}
-    options |= {"empty": empty, "expire": expire}
+
+    options: dict[str, Any] = {"idle": idle, "expire": expire}
+    options["aggregate"] = aggregates[0] if isinstance(aggregate, str) else aggregates
+
+    def group(values: Pipeline[Any], late: Route[Any]) -> Any:
+        if size is not None:
+            return values.sliding_count_window(size, **options)
+        timed: dict[str, Any] = {
+            **options,
+            "out_of_orderness": out_of_orderness,
+            "grace": grace,
+            "late": late,
+        }
+        if gap is not None:
+            return values.session_window(gap, **timed)
+        if every is not None:
+            return values.calendar_window(every, zone=zone, empty=empty, **timed)
+        assert width is not None
+        if slide is not None:
+            return values.hopping_window(width, slide, empty=empty, **timed)
+        return values.tumbling_window(width, empty=empty, **timed)
 
     def build(values: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
-        late = routes["late"] if size is None else None
-        if isinstance(aggregate, str):
-            windows = values.window(size, aggregate=aggregates[0], late=late, **options)
-        else:
-            windows = values.window(size, aggregate=aggregates, late=late, **options).map(
-                record({name: value[place] for place, name in enumerate(named)})
-            )
+        windows: Pipeline[Any] = group(values, routes["late"])
+        if not isinstance(aggregate, str):
+            windows = windows.map(record({name: value[place] for place, name in enumerate(named)}))
         return windows if results is None else windows.results(results)
 
     if not isinstance(aggregate, str):
@@ -317,13 +343,13 @@ def join(
 
     def build(left: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
         if within is None:
-            return left.join_latest(routes["right"], combine=pair, partition_by=keys or by_key, expire=expire)
+            return left.join_latest(routes["right"], combine=pair, key_by=keys or by_key, expire=expire)
         return left.interval_join(
             routes["right"],
             within,
             pair,
             missing=missing,
-            partition_by=keys,
+            key_by=keys,
             unsafe_cross=not by_key,
             out_of_orderness=out_of_orderness,
             idle=idle,
@@ -373,7 +399,7 @@ def resample(every: Seconds) -> _Operator:
 @_operator("in T", "out T", state=(), seconds=30)
 def watchdog(seconds: Seconds) -> _Operator:
     """Emits the last value of a key once the key has been silent for `seconds`, once for each silence."""
-    return _Operator(lambda values, _: values.silent_for(seconds))
+    return _Operator(lambda values, _: values.silent_after(seconds))
 
 
 def _both_or_neither(saved: str | None, present: str | None) -> bool:

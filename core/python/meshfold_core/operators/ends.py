@@ -25,13 +25,13 @@ class ConsumerArguments(TypedDict, total=False):
     since: Position | None
     failover: bool
     partitions: int | None
-    by: (
+    key_by: (
         Expr
         | Callable[[Any], str | int]
         | Mapping[Route[Any], Expr | Callable[[Any], str | int] | None]
         | None
     )
-    by_version: int
+    key_version: int
     lease: Duration
     state_bytes: int | None
 

@@ -6,7 +6,7 @@ import json
 import math
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_core.durations import Duration, EventDuration, Instant, event_ns, positive_ns
 from meshfold_core.errors import WiringError
@@ -18,7 +18,10 @@ from meshfold_native import plain_scalar
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
 
-__all__ = ("EngineSpec", "event_clock", "expiring", "literal", "sort_stages", "spec_text")
+__all__ = ("ITEMS_MAX", "EngineSpec", "event_clock", "expiring", "literal", "sort_stages", "spec_text")
+
+#: How many values a window or a join stores by default.
+ITEMS_MAX: Final = 1 << 20
 
 
 class EngineSpec:

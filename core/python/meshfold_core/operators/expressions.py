@@ -481,7 +481,7 @@ class Aggregate(Generic[R_co]):
 
     @property
     def needs_window(self) -> bool:
-        """Whether only `Pipeline.window` can compute it."""
+        """Whether only a window can compute it."""
         return self.by is not None or self.what in ("increase", "time_weighted_mean")
 
     @property
@@ -547,7 +547,7 @@ def count(size: int | None = None, *, of: Expr | None = None) -> Aggregate[int]:
 
     Every event counts, whatever its value. With `of`, only those count for which that is not missing.
 
-    >>> operator = graph.pipe(celsius).window(width="1s", aggregate=count()).into(ticks)
+    >>> operator = graph.pipe(celsius).tumbling_window("1s", aggregate=count()).into(ticks)
     >>> events = [graph.publish(celsius, 21.0, time=time) for time in (100, 200, 2_000_000_000)]
     >>> graph.latest(ticks).value
     2
@@ -608,7 +608,7 @@ def increase(*, of: Expr | None = None) -> Aggregate[float]:
     It counts from the last value of the key before the window, so the results of adjacent windows add up to
     the whole increase. A value below the previous one is a reset to 0, as in Prometheus.
 
-    >>> with graph.pipe(celsius).window(width="1us", aggregate=increase()).stream() as used:
+    >>> with graph.pipe(celsius).tumbling_window("1us", aggregate=increase()).stream() as used:
     ...     numbers = graph.publish_many(celsius, [10.0, 12.0, 15.0, 1.0], times=[0, 500, 1_000, 1_500])
     ...     graph.finish()
     ...     list(used.blocking(timeout=0))
@@ -623,7 +623,7 @@ def time_weighted_mean(*, of: Expr | None = None) -> Aggregate[float]:
     The window begins with the last value of the key before it. Without one, it begins with its first value.
     A period that the source of the values did not measure is left out.
 
-    >>> with graph.pipe(celsius).window(width="1us", aggregate=time_weighted_mean()).stream() as means:
+    >>> with graph.pipe(celsius).tumbling_window("1us", aggregate=time_weighted_mean()).stream() as means:
     ...     numbers = graph.publish_many(celsius, [20.0, 30.0, 40.0], times=[0, 900, 1_500])
     ...     graph.finish()
     ...     list(means.blocking(timeout=0))
@@ -637,7 +637,8 @@ def top(n: int, *, by: Expr = value, ties: bool = False) -> Ranking:
 
     Values are in descending order of rank, and the earliest comes first among equals.
 
-    >>> with graph.pipe(celsius).window(3, aggregate=top(2), full_only=True).stream() as hottest:
+    >>> windows = graph.pipe(celsius).sliding_count_window(3, aggregate=top(2), full_only=True)
+    >>> with windows.stream() as hottest:
     ...     numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
     ...     list(hottest.blocking(timeout=0))
     [(23.0, 22.0)]
@@ -654,7 +655,8 @@ def max_by(by: Expr) -> Choice:
 
     Unlike `max_`, which returns a number, this returns the whole record.
 
-    >>> with graph.pipe(celsius).window(3, aggregate=max_by(abs(value)), full_only=True).stream() as extremes:
+    >>> windows = graph.pipe(celsius).sliding_count_window(3, aggregate=max_by(abs(value)), full_only=True)
+    >>> with windows.stream() as extremes:
     ...     numbers = graph.publish_many(celsius, [2.0, -8.0, 5.0])
     ...     list(extremes.blocking(timeout=0))
     [-8.0]
@@ -668,7 +670,8 @@ def max_by(by: Expr) -> Choice:
 def min_by(by: Expr) -> Choice:
     """Like `max_by`, but returns the lowest-ranked value.
 
-    >>> with graph.pipe(celsius).window(3, aggregate=min_by(abs(value)), full_only=True).stream() as mildest:
+    >>> windows = graph.pipe(celsius).sliding_count_window(3, aggregate=min_by(abs(value)), full_only=True)
+    >>> with windows.stream() as mildest:
     ...     numbers = graph.publish_many(celsius, [2.0, -8.0, 5.0])
     ...     list(mildest.blocking(timeout=0))
     [2.0]

@@ -18,7 +18,7 @@ __all__ = ("IntervalOptions", "LatestOptions", "LookupOptions", "interval_bounds
 class LatestOptions(TypedDict, total=False):
     """The arguments of a join that do not change the type of its results."""
 
-    partition_by: tuple[Expr, ...] | bool
+    key_by: tuple[Expr, ...] | bool
     keys_max: int | None
     expire: EventDuration | None
 
@@ -32,7 +32,7 @@ class LookupOptions(LatestOptions, total=False):
 class IntervalOptions(TypedDict, total=False):
     before: EventDuration | None
     after: EventDuration | None
-    partition_by: tuple[Expr, Expr] | None
+    key_by: tuple[Expr, Expr] | None
     unsafe_cross: bool
     watermark: Route[Any] | None
     out_of_orderness: EventDuration
@@ -43,14 +43,12 @@ class IntervalOptions(TypedDict, total=False):
     items_max: int
 
 
-def key_settings(partition_by: tuple[Expr, ...] | bool, keys_max: int | None) -> dict[str, Any]:
+def key_settings(key_by: tuple[Expr, ...] | bool, keys_max: int | None) -> dict[str, Any]:
     """Return the settings for the keys of a join with latest values."""
-    reject_unused(
-        "a join without keys", "partition_by=True", keys_max=partition_by is False and keys_max is not None
-    )
-    if isinstance(partition_by, bool):
-        return {"keyed": partition_by, "keys_max": keys_max}
-    return {"by": [expr.form for expr in partition_by], "keys_max": keys_max}
+    reject_unused("a join without keys", "key_by=True", keys_max=key_by is False and keys_max is not None)
+    if isinstance(key_by, bool):
+        return {"keyed": key_by, "keys_max": keys_max}
+    return {"by": [expr.form for expr in key_by], "keys_max": keys_max}
 
 
 def interval_bounds(

@@ -334,7 +334,9 @@ def computed(
     if isinstance(f, Aggregate):
         if f.needs_window:
             raise WiringError(
-                f"{f.what}() needs a window", fix=f"use window(..., aggregate={f.what}(...))", item=f.what
+                f"{f.what}() needs a window",
+                fix=f"use tumbling_window(..., aggregate={f.what}(...))",
+                item=f.what,
             )
         return Stage("rolling", {"aggregate": f.form, "size": f.size, **key_limit(keys_max)})
     if not callable(f):

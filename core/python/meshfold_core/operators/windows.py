@@ -1,23 +1,36 @@
-"""The option and result types of `Pipeline.window`, and the stages that compute its results in Python."""
+"""The option and result types of the windows of `Pipeline`, and the stages that they consist of."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypedDict, TypeVar
 
 from meshfold_core.concurrency.async_functions import reject_async
-from meshfold_core.durations import Duration, EventDuration, Instant
+from meshfold_core.durations import Duration, EventDuration, Instant, event_ns
 from meshfold_core.errors import WiringError
 from meshfold_core.model.arguments import reject_unused
 from meshfold_core.operators.expressions import Aggregate, Expr
 from meshfold_core.operators.named_aggregates import NamedAggregates
-from meshfold_core.operators.stage import Stage, computed
+from meshfold_core.operators.stage import Port, Stage, computed
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
 
-__all__ = ("Aggregates", "WindowOptions", "WindowResult", "has_meter", "result_stages", "split_aggregate")
+__all__ = (
+    "Aggregates",
+    "CalendarOptions",
+    "CountOptions",
+    "SessionOptions",
+    "TumblingOptions",
+    "WindowResult",
+    "check_calendar",
+    "durations",
+    "result_stages",
+    "split_aggregate",
+    "time_window_stages",
+)
 
 T = TypeVar("T")
 
@@ -28,7 +41,7 @@ Aggregates: TypeAlias = Aggregate[Any] | tuple[Aggregate[Any], ...] | Mapping[st
 class WindowResult(Generic[T]):
     """The result of a window with `bounds=True`.
 
-    >>> with graph.pipe(celsius).window(width="1us", aggregate=count(), bounds=True).stream() as counts:
+    >>> with graph.pipe(celsius).tumbling_window("1us", aggregate=count(), bounds=True).stream() as counts:
     ...     numbers = graph.publish_many(celsius, [20.0, 21.0], times=[100, 200], keys=["north", "north"])
     ...     graph.finish()
     ...     list(counts.blocking(timeout=0))
@@ -44,20 +57,10 @@ class WindowResult(Generic[T]):
     device: str | None = None
 
 
-class WindowOptions(TypedDict, Generic[T], total=False):
-    """The arguments of `window` that do not change the type of its results."""
+class SessionOptions(TypedDict, Generic[T], total=False):
+    """The arguments of every window of event time that do not change the type of its results."""
 
-    width: EventDuration | None
-    slide: EventDuration | None
-    every: str | None
-    zone: str
-    gap: EventDuration | None
-    empty: bool
     expire: EventDuration | None
-    partition_by: Callable[[T], Hashable] | Expr | None
-    trigger: Route[Any] | None
-    full_only: bool
-    flush: bool
     event_time: Callable[[T], Instant] | Expr | None
     watermark: Route[Any] | None
     out_of_orderness: EventDuration
@@ -69,11 +72,73 @@ class WindowOptions(TypedDict, Generic[T], total=False):
     keys_max: int | None
 
 
-def has_meter(aggregate: Any) -> bool:
+class TumblingOptions(SessionOptions[T], total=False):
+    empty: bool
+
+
+class CalendarOptions(TumblingOptions[T], total=False):
+    zone: str
+
+
+class CountOptions(TypedDict, total=False):
+    full_only: bool
+    trigger: Route[Any] | None
+    flush: bool
+    idle: Duration | None
+    expire: EventDuration | None
+    keys_max: int | None
+
+
+def check_calendar(every: str, instead: str) -> None:
+    """Raise `WiringError` if a calendar window is given in hours or less. `instead` says what to write."""
+    if re.fullmatch(r"[\d.]+ ?(h|m|s|ms|us|ns)", str(every)):
+        raise WiringError(
+            f"`every` takes days, weeks, months, quarters or years, and not {every!r}",
+            fix=f"for hours and less, {instead}",
+            item="every",
+        )
+
+
+def durations(expire: EventDuration | None, **extent: EventDuration) -> dict[str, Any]:
+    """Return the durations of a window in ns."""
+    given = extent if expire is None else {**extent, "expire": expire}
+    return {name: event_ns(duration, name) for name, duration in given.items()}
+
+
+def time_window_stages(
+    kind: str,
+    settings: Mapping[str, Any],
+    clock: Mapping[str, Any],
+    aggregate: Any,
+    *,
+    bounds: bool,
+    watermark: Route[Any] | None,
+    late: Route[Any] | None,
+    items_max: int,
+    keys_max: int | None,
+) -> tuple[Stage, ...]:
+    """Return the stages of a window of event time.
+
+    :param settings: those that depend on the kind of window
+    """
+    reject_unused(
+        "a window that keeps no key after its result",
+        f"{'`empty`, ' if 'empty' in settings else ''}increase() or time_weighted_mean()",
+        expire="expire" in settings and not settings.get("empty") and not _has_meter(aggregate),
+    )
+    forms, function = split_aggregate(aggregate)
+    config = {**settings, "bounds": bounds or None, "clock": clock, "items_max": items_max}
+    config |= {"keys_max": keys_max, "aggregate": forms}
+    ports = () if watermark is None else (Port(1, watermark, replay=True),)
+    window = Stage(kind, config, ports, {} if late is None else {"late": late})
+    return (window, *result_stages(function, bounds=bounds))
+
+
+def _has_meter(aggregate: Any) -> bool:
     """Return whether an aggregate continues from the last value of the previous window."""
     several: Any = aggregate.values() if isinstance(aggregate, Mapping) else aggregate
     if isinstance(aggregate, Mapping | tuple):
-        return any(map(has_meter, several))
+        return any(map(_has_meter, several))
     return isinstance(aggregate, Aggregate) and aggregate.needs_window and aggregate.by is None
 
 

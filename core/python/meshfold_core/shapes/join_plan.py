@@ -234,10 +234,10 @@ class JoinPlan:
         own = Expr({"full_key": True})
         by = (own, right.key if right.key is not None else own)
         if self._within is not None:
-            return pipe.interval_join(right.route, self._within, combine, partition_by=by)
+            return pipe.interval_join(right.route, self._within, combine, key_by=by)
         if self.kind in ("lookup", "broadcast_mirror"):
-            return pipe.lookup_join(right.route, combine, partition_by=by)
-        return pipe.join_latest(right.route, combine=combine, partition_by=by)
+            return pipe.lookup_join(right.route, combine, key_by=by)
+        return pipe.join_latest(right.route, combine=combine, key_by=by)
 
     def explain(self) -> JoinExplanation:
         """Return what the join does, why it was chosen, and how its keys are distributed."""

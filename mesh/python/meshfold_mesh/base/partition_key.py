@@ -1,4 +1,4 @@
-"""`Key`: the type of the option `by` of a partitioned consumer."""
+"""`Key`: the type of the option `key_by` of a partitioned consumer."""
 
 from __future__ import annotations
 

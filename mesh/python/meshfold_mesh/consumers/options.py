@@ -35,7 +35,7 @@ class ConsumerOptions:
     partitions: int | None
     lease_s: float
     state_bytes: int
-    by_version: int = 1
+    key_version: int = 1
 
     @classmethod
     def of(
@@ -48,7 +48,7 @@ class ConsumerOptions:
         partitions: int | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
-        by_version: int = 1,
+        key_version: int = 1,
     ) -> ConsumerOptions:
         """Return the options. `partitions` implies `failover`.
 
@@ -68,9 +68,9 @@ class ConsumerOptions:
                 fix=f"use 1 to {PARTITIONS_MAX}",
                 item="partitions",
             )
-        if type(by_version) is not int:
+        if type(key_version) is not int:
             raise WiringError(
-                f"by_version cannot be {by_version!r:.80}", fix="pass an integer", item="by_version"
+                f"key_version cannot be {key_version!r:.80}", fix="pass an integer", item="key_version"
             )
         state_bytes = STATE_BYTES if state_bytes is None else state_bytes
         if not STATE_BYTES_MIN <= state_bytes <= STATE_BYTES_MAX:
@@ -80,7 +80,7 @@ class ConsumerOptions:
         has_failover = failover or partitions is not None
         start = consumer_start(since)
         return cls(
-            name, retry, start, has_failover, partitions, to_seconds(lease, "lease"), state_bytes, by_version
+            name, retry, start, has_failover, partitions, to_seconds(lease, "lease"), state_bytes, key_version
         )
 
     def reading(self) -> ReadOptions:

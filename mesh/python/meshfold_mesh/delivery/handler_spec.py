@@ -38,7 +38,7 @@ class HandlerSpec:
     batch: int | None
     linger_s: float
     #: The partition key.
-    by: Key = None
+    key_by: Key = None
     #: Whether the function also receives provisional results.
     provisional: bool = False
 
@@ -51,7 +51,7 @@ class HandlerSpec:
         retry: Retry | None,
         batch: int | None,
         linger: Duration | None,
-        by: Key = None,
+        key_by: Key = None,
         *,
         provisional: bool = False,
     ) -> HandlerSpec:
@@ -81,7 +81,7 @@ class HandlerSpec:
             None if retry is None else plain_retry(retry),
             batch,
             _seconds(linger),
-            by,
+            key_by,
             provisional,
         )
 

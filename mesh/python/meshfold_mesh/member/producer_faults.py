@@ -36,7 +36,7 @@ _FAULTS: Final = {
     "items": ("exceeds its share of the buffered items", "check its rate and clock, or increase the limit"),
     "no_device": (
         "sends events without a device, which an interval join cannot pair with events that have one",
-        "set their device, or pass partition_by=(mf.key, mf.key) to join by the key alone",
+        "set their device, or pass key_by=(mf.key, mf.key) to join by the key alone",
     ),
     "no_key": (
         "sends events without a key, which an interval join cannot pair with events that have one",

@@ -38,6 +38,7 @@ from meshfold_core.durations import (
 )
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.guesses import KEYS_OF_CONSUMERS, explain_keywords
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
@@ -491,6 +492,7 @@ class Node:
         self, r: Route[T], *, batch: int, **options: Unpack[OnOptions]
     ) -> OnDecorator[list[T], list[Event[T]]]: ...
 
+    @explain_keywords(KEYS_OF_CONSUMERS)
     def on(
         self,
         r: Route[Any],
@@ -503,8 +505,8 @@ class Node:
         since: Position | None = None,
         failover: bool = False,
         partitions: int | None = None,
-        by: Key = None,
-        by_version: int = 1,
+        key_by: Key = None,
+        key_version: int = 1,
         lease: Duration = LEASE_S,
         provisional: bool = False,
     ) -> OnDecorator[Any, Any]:
@@ -550,8 +552,8 @@ class Node:
         :param partitions: divide the keys into 1 to 64 partitions, which are balanced across the nodes that
             declare this name. Implies `failover`. Each partition has its own offset, dead letters and
             `concurrency`. A changed number takes effect once all nodes declare it
-        :param by: the key that determines partitioning and ordering, as for `pipeline`
-        :param by_version: the version of a function in `by`, as for `pipeline`
+        :param key_by: the key that determines partitioning and ordering, as for `pipeline`
+        :param key_version: the version of a function in `key_by`, as for `pipeline`
         :param lease: the failover timeout, as for `pipeline`
         :param provisional: also call the function with the provisional results of windows. All updates of a
             result have the same `result_id`. By default, it gets only the final one
@@ -572,9 +574,11 @@ class Node:
                 fix='declare the route with retention="7d"',
                 item=option,
             )
-        if by is not None and partitions is None:
+        if key_by is not None and partitions is None:
             raise WiringError(
-                f"the handler of {r.text} has no partitions", fix="pass partitions=, or remove by=", item="by"
+                f"the handler of {r.text} has no partitions",
+                fix="pass partitions=, or remove key_by=",
+                item="key_by",
             )
 
         def decorate(function: Callable[[Any], object]) -> Handler[Any, object]:
@@ -585,7 +589,7 @@ class Node:
                 retry,
                 batch,
                 linger,
-                by,
+                key_by,
                 provisional=provisional,
             )
             options = None
@@ -599,7 +603,7 @@ class Node:
                     failover=failover,
                     partitions=partitions,
                     lease=lease,
-                    by_version=by_version,
+                    key_version=key_version,
                 )
             return Handler(function, spec.name, self._consumers.handler(r, spec, options), self._reply)
 
@@ -693,6 +697,7 @@ class Node:
         """
         return self._consumers.pipe(check_route(r))
 
+    @explain_keywords(KEYS_OF_CONSUMERS)
     def pipeline(
         self,
         name: str,
@@ -701,8 +706,8 @@ class Node:
         since: Position | None = None,
         failover: bool = False,
         partitions: int | None = None,
-        by: PartitionBy = None,
-        by_version: int = 1,
+        key_by: PartitionBy = None,
+        key_version: int = 1,
         outputs: Iterable[Route[Any]] | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
@@ -743,13 +748,13 @@ class Node:
         :param partitions: divide the keys into 1 to 64 partitions, which are balanced across the nodes that
             declare this name. Implies `failover`. Events with the same key reach the same partition, in
             order. Changing the number rebuilds the state
-        :param by: the partition key: an expression, or a function of the value that returns a string or an
+        :param key_by: the partition key: an expression, or a function of the value that gives a string or an
             integer. It must give the same result on every node. An event for which it gives no key becomes a
             dead letter. Defaults to the key of the event, and events without a key then share one partition,
             except those of a table or a trigger, which all partitions get. With several inputs, pass a
             mapping from each partitioned input to its key. The remaining inputs are broadcast to all
             partitions
-        :param by_version: the version of the functions in `by`. Change it if an edit gives some events
+        :param key_version: the version of the functions in `key_by`. Change it if an edit gives some events
             another key. The partitions are then reassigned, and the state is rebuilt
         :param outputs: the routes to publish to the mesh. Defaults to all routes that the operators write,
             except those in the layer `internal`
@@ -777,25 +782,25 @@ class Node:
             partitions=partitions,
             lease=lease,
             state_bytes=state_bytes,
-            by_version=by_version,
+            key_version=key_version,
         )
 
         def declare(build: Build) -> Consumer:
             wiring = OperatorWiring.of(name, build, outputs)
             if not wiring.is_in_memory:
-                return self._consumers.pipeline(options, pipeline_tasks(options, wiring, by))
+                return self._consumers.pipeline(options, pipeline_tasks(options, wiring, key_by))
             given: ConsumerArguments = {
                 "retry": retry,
                 "since": since,
                 "failover": failover,
                 "partitions": partitions,
-                "by": by,
+                "key_by": key_by,
                 "state_bytes": state_bytes,
             }
             if lease != LEASE_S:
                 given["lease"] = lease
-            if by_version != 1:
-                given["by_version"] = by_version
+            if key_version != 1:
+                given["key_version"] = key_version
             return self._consumers.pipeline_in_memory(name, wiring, given)
 
         return declare

@@ -216,8 +216,8 @@ class BadDevice(Neighbour):
             (node.pipe(FLEET), COUNTS, WINDOWS),
             (honest.key_by(lambda _: ALL), TOTALS, TOTAL),
         ):
-            pipe.window(
-                width=f"{WIDTH_NS}ns",
+            pipe.tumbling_window(
+                f"{WIDTH_NS}ns",
                 aggregate=mf.count(),
                 out_of_orderness=f"{OUT_OF_ORDER_NS}ns",
                 idle=IDLE_S,

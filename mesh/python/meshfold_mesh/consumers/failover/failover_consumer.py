@@ -206,7 +206,7 @@ class FailoverConsumer(TaskConsumer):
             self._context.scope.report(
                 "keys",
                 (
-                    f"`by` of {self.name} gives different keys on {', '.join(nodes)} than on this node,"
+                    f"`key_by` of {self.name} gives different keys on {', '.join(nodes)} than on this node,"
                     " so events may be skipped or repeated: make it depend only on the value,"
                     " not on `hash` or the node, and then rewind the consumer"
                 ),

@@ -72,10 +72,12 @@ class AssignmentChange(NamedTuple):
         if not (self.moves_keys or self.rewritten):
             return
         if not self.moves_keys:
-            change = "its state is partitioned by another `by` or `by_version`"
+            change = "its state is partitioned by another `key_by` or `key_version`"
         elif self.saved_partitions == self.partitions:
             routes = ", ".join(route.text for route in task.inputs if route.address in self.moved)
-            change = f"`by` gives different keys for {routes} than those by which its state is partitioned"
+            change = (
+                f"`key_by` gives different keys for {routes} than those by which its state is partitioned"
+            )
         elif self.saved_partitions:
             change = (
                 f"its state is spread over {self.saved_partitions} partitions,"
@@ -193,7 +195,7 @@ class Handover:
         await self._apply({name: plan[name] for name in self._declared})
 
     def _require_same_offsets(self, saved: Assignment) -> None:
-        edited = f"{self._options.name} cannot continue: `by` or `by_version` has changed"
+        edited = f"{self._options.name} cannot continue: `key_by` or `key_version` has changed"
         old = [self._tasks[task] for task in task_names(saved.partitions)]
         offsets = completed(
             [task.definition.offset(task.checkpoints.state.joined()) or ReaderOffset() for task in old]
@@ -202,7 +204,7 @@ class Handover:
             raise WiringError(
                 f"{edited}, and its partitions are at different offsets",
                 fix="run the earlier version until its lag is 0, stop it cleanly, and deploy again",
-                item="by",
+                item="key_by",
             )
 
     @property
@@ -323,13 +325,15 @@ class Handover:
         if len(usable) == len(needed):
             return usable
         name = self._options.name
-        why = "its partitions have stopped at different offsets, and this version does not have their `by`"
+        why = (
+            "its partitions have stopped at different offsets, and this version does not have their `key_by`"
+        )
         if self._first.has_state:
             raise WiringError(
                 f"{name} cannot continue without processing events twice: {why}",
-                fix="deploy the earlier `by` with partitions=1,"
+                fix="deploy the earlier `key_by` with partitions=1,"
                 " wait until its lag is 0, and deploy this version again",
-                item="by",
+                item="key_by",
             )
         _log.warning(
             "%s resumes from the offset of its slowest partition, and processes some events again: %s",

@@ -153,7 +153,7 @@ class Reassignment:
                 f"assignment of {name}",
                 (
                     f"this node runs no task of {name}, because {others} declare other partitions,"
-                    " another `by` or other stateful stages"
+                    " another `key_by` or other stateful stages"
                 ),
                 fix="deploy the same version on all nodes",
                 severity="warning",

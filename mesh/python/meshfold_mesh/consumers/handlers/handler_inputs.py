@@ -59,7 +59,7 @@ class ReadBatch(NamedTuple):
     events: list[Event[Any]]
     #: Why events have failed validation, by sequence number.
     invalid: Mapping[int, str]
-    #: For a partition, by sequence number: why events are shared dead letters, and the keys from `by`.
+    #: For a partition, by sequence number: why events are shared dead letters, and the keys from `key_by`.
     shared: Mapping[int, str] = {}
     keys: Mapping[int, str | None] = {}
 

@@ -156,9 +156,9 @@ class HandlerDefinition(TaskDefinition):
 def handler_tasks(options: ConsumerOptions, route: Route[Any], spec: HandlerSpec) -> list[HandlerDefinition]:
     """Return the tasks of a handler.
 
-    :raises WiringError: if `by` is no key
+    :raises WiringError: if `key_by` is no key
     """
-    partitioner = Partitioner(options, [route], {route: spec.by}) if options.partitions else None
+    partitioner = Partitioner(options, [route], {route: spec.key_by}) if options.partitions else None
     names = task_names(options.partitions or 0)
     return [HandlerDefinition(options, route, spec, name, partitioner) for name in names]
 

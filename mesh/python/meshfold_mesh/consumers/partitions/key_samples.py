@@ -1,4 +1,4 @@
-"""Detects when `by` yields different keys in another version of the program, or on another node.
+"""Detects when `key_by` yields different keys in another version of the program, or on another node.
 
 Functions cannot be compared, and equivalent expressions can be written differently, so the keys of some
 recent events are compared instead.

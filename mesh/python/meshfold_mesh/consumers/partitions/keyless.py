@@ -1,4 +1,4 @@
-"""Decides which partitions get an event, if its input is partitioned without a `by` of its own.
+"""Decides which partitions get an event, if its input is partitioned without a `key_by` of its own.
 
 The device decides, or else the key. In a table or a trigger, an event that lacks one of them applies to all
 devices or keys, so every partition may need it.

@@ -1,10 +1,11 @@
 """Computes the key of an event, and the partition of that key. This module uses no network and has no state.
 
-If `by` is None, `keyless.py` says whether the device or the key decides, and what happens to events with
-neither. If `by` yields no key, the partition of the event is unknown.
+If `key_by` is None, `keyless.py` says whether the device or the key decides, and what happens to events with
+neither. If `key_by` yields no key, the partition of the event is unknown.
 
-If no input has a `by`, and one is a fleet whose only placeholder is the owner, the hash slots of the devices
-decide. The broker then **filters** each input whose owner is a placeholder: a partition gets only its own.
+If no input has a `key_by`, and one is a fleet whose only placeholder is the owner, the hash slots of the
+devices decide. The broker then **filters** each input whose owner is a placeholder: a partition gets only
+its own.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ __all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_functi
 #: How events are assigned to partitions: for the only input, or for each input that is partitioned.
 PartitionBy: TypeAlias = Key | Mapping[Route[Any], Key]
 
-#: A **rule** is a `Key` as a string: one of these constants, `_FUNCTION` with `by_version`, or an expression
+#: A **rule** is a `Key` as a string: one of these constants, `_FUNCTION` with `key_version`, or an expression
 #: as JSON.
 SIDE_INPUT: Final = "side input"
 _EVENT_KEY: Final = "event key"
@@ -42,11 +43,11 @@ _WITHOUT_BY: Final = (_EVENT_KEY, _HASH_SLOT)
 _FUNCTION: Final = "function "
 #: Number of function calls between two checks of the clock.
 CALLS_MAX: Final = 256
-_NO_KEY: Final = "`by` gives no key for it"
+_NO_KEY: Final = "`key_by` gives no key for it"
 _FOR_ALL_KEYS: Final = (
     "it applies to all keys or all devices, but its route is partitioned;"
     " give it a key and a device, partition all inputs by the one that it has (mf.key or mf.device),"
-    " or leave the route out of by="
+    " or leave the route out of key_by="
 )
 
 
@@ -80,7 +81,7 @@ class KeyedEvents(NamedTuple):
         return shares, keyless
 
     def keys_of(self, events: list[Event[Any]]) -> dict[int, str | None]:
-        """Return the keys that `by` yields for those of the given events that it contains, by sequence
+        """Return the keys that `key_by` yields for those of the given events that it contains, by sequence
         number.
         """
         first = self.events[0].seq
@@ -118,11 +119,11 @@ class Partitioner:
         *,
         reads_progress: bool = False,
     ) -> None:
-        require_plain("by=", *keys.values())
+        require_plain("key_by=", *keys.values())
         if not keys or not keys.keys() <= set(inputs):
             reads = ", ".join(route.text for route in inputs)
             raise WiringError(
-                f"{options.name} must be partitioned by a route that it reads: {reads}", item="by"
+                f"{options.name} must be partitioned by a route that it reads: {reads}", item="key_by"
             )
         self.options = options
         self.partitions = options.partitions or 1
@@ -245,7 +246,7 @@ def _call(
         try:
             key = function(event.value)
         except Exception as error:  # noqa: BLE001 - the event becomes a dead letter
-            errors[event.seq] = f"`by` has raised {type(error).__name__}: {error}"
+            errors[event.seq] = f"`key_by` has raised {type(error).__name__}: {error}"
             key = None
         if not isinstance(key, int | str):
             key = plain_scalar(key)
@@ -267,6 +268,6 @@ def _rule_of(key: Key, options: ConsumerOptions) -> str:
         raise WiringError(
             f"{options.name} cannot be partitioned by {key!r:.80}",
             fix='pass an expression such as mf.field("id"), or a function of the value',
-            item="by",
+            item="key_by",
         )
-    return f"{_FUNCTION}{options.by_version}"
+    return f"{_FUNCTION}{options.key_version}"

@@ -63,7 +63,7 @@ class PartitionSlice(NamedTuple):
     keyed: Sequence[KeyedEvents]
 
     def keys(self) -> dict[int, str | None]:
-        """Return the keys that `by` yielded for its events, by sequence number."""
+        """Return the keys that `key_by` yielded for its events, by sequence number."""
         events = [event for item in self.decoded.items for event in item.events]
         return {seq: key for keyed in self.keyed for seq, key in keyed.keys_of(events).items()}
 

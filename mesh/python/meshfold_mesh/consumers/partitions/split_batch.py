@@ -1,6 +1,6 @@
 """`SplitBatch`: a stored batch, split by partition once for all partitions of a reader.
 
-If the partition of an event is unknown, because `by` fails or the schema is incompatible, every partition
+If the partition of an event is unknown, because `key_by` fails or the schema is incompatible, every partition
 receives the event as a **shared dead letter**. It is therefore not lost if two partitions run different
 versions, and a redrive after a fix reaches the partition of its key.
 """

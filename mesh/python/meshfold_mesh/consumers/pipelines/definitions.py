@@ -19,11 +19,11 @@ __all__ = ("pipeline_tasks",)
 
 
 def pipeline_tasks(
-    options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy
+    options: ConsumerOptions, wiring: OperatorWiring, key_by: PartitionBy
 ) -> list[GraphDefinition]:
     """Return the tasks of a pipeline.
 
-    :raises WiringError: if `by` does not fit the inputs or the stages
+    :raises WiringError: if `key_by` does not fit the inputs or the stages
     """
     wiring = replace(wiring, retry=options.retry or wiring.retry)
     if wiring.remote_ports and options.failover:
@@ -33,7 +33,7 @@ def pipeline_tasks(
             item="failover",
         )
     if options.partitions is not None:
-        keys = _keys(options, wiring, by)
+        keys = _keys(options, wiring, key_by)
         partitioner = Partitioner(
             options,
             wiring.inputs,
@@ -44,39 +44,39 @@ def pipeline_tasks(
         )
         names = task_names(options.partitions)
         return [GraphDefinition(pipeline_spec(options, wiring, name, partitioner)) for name in names]
-    if by is not None:
+    if key_by is not None:
         raise WiringError(
-            f"{options.name} has no partitions", fix="pass partitions=, or remove by=", item="by"
+            f"{options.name} has no partitions", fix="pass partitions=, or remove key_by=", item="key_by"
         )
     return [GraphDefinition(pipeline_spec(options, wiring))]
 
 
-def _keys(options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy) -> Mapping[Route[Any], Key]:
+def _keys(options: ConsumerOptions, wiring: OperatorWiring, key_by: PartitionBy) -> Mapping[Route[Any], Key]:
     if not wiring.inputs:
         raise WiringError(
             f"{options.name} reads no route with a history, so it cannot be partitioned",
             fix='declare its input with retention="7d"',
             item="partitions",
         )
-    if isinstance(by, Mapping):
-        if table := next((route for route in wiring.referred_inputs if route in by), None):
+    if isinstance(key_by, Mapping):
+        if table := next((route for route in wiring.referred_inputs if route in key_by), None):
             raise WiringError(
                 f"{options.name} cannot partition {table.text}, because its foreign-key join would spread the"
                 " state of one key over several partitions",
-                fix="remove that route from by=, so that every partition gets all its events",
-                item="by",
+                fix="remove that route from key_by=, so that every partition gets all its events",
+                item="key_by",
             )
-        return dict(by)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+        return dict(key_by)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
     if len(wiring.inputs) > 1:
         raise WiringError(
             f"{options.name} reads several routes, so it is not clear which of them are partitioned",
-            fix="pass by={route: key} for those; every partition gets all events of the others",
-            item="by",
+            fix="pass key_by={route: key} for those; every partition gets all events of the others",
+            item="key_by",
         )
-    if by is None and wiring.changes_keys:
+    if key_by is None and wiring.changes_keys:
         raise WiringError(
             f"{options.name} uses key_by, so the events of one key would be spread over several partitions",
-            fix="pass the same key as by=",
-            item="by",
+            fix="also pass that key as key_by=",
+            item="key_by",
         )
-    return dict.fromkeys(wiring.inputs, by)
+    return dict.fromkeys(wiring.inputs, key_by)

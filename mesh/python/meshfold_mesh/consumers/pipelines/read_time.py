@@ -1,6 +1,6 @@
 """The **read time** of a pipeline: the time up to which it has read everything stored on its inputs.
 
-`silent_for` bases its timers on the read time, so that a node which is stopped, offline or lagging does not
+`silent_after` bases its timers on the read time, so that a node which is stopped, offline or lagging does not
 report other nodes as silent.
 
 Invariant: the read time does not advance while a reader has a backlog or receives nothing from the broker.

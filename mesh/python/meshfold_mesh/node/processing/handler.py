@@ -138,8 +138,8 @@ class OnOptions(TypedDict, total=False):
     since: Position | None
     failover: bool
     partitions: int | None
-    by: Key
-    by_version: int
+    key_by: Key
+    key_version: int
     lease: Duration
     provisional: bool
 

@@ -1,4 +1,4 @@
-"""Implements `silent_for` for the pipelines of a node.
+"""Implements `silent_after` for the pipelines of a node.
 
 A node that is offline, disconnected or lagging must not mistake that for the silence of a producer. On
 durable inputs, each value therefore sets a timer for its key, measured from its arrival, and the timers
@@ -29,13 +29,13 @@ PROGRESS_NS: Final = 10 * 10**9
 class NodePipeline(Pipeline[T, Consumer]):
     """The pipeline of `Node.pipe`."""
 
-    def silent_for(self, duration: Duration) -> Pipeline[T, Consumer]:
-        """See `Pipeline.silent_for`."""
+    def silent_after(self, duration: Duration) -> Pipeline[T, Consumer]:
+        """See `Pipeline.silent_after`."""
         inputs = (self._source, *(port.route for stage in self._stages for port in stage.ports))
         stored = [given for given in inputs if given.has_history]
         if not stored:
-            return super().silent_for(duration)
-        timers = Process(partial(_hold, positive_ns(duration, "silent_for")), None, _report, None)
+            return super().silent_after(duration)
+        timers = Process(partial(_hold, positive_ns(duration, "silent_after")), None, _report, None)
         clock = {"watermark": True, "pass_every": PROGRESS_NS}
         return self.stage(
             computed("time", _arrival, "time"),

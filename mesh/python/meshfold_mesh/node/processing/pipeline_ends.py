@@ -70,10 +70,10 @@ class NodePipelineEnds(NamedTuple):
             )
         name = pipeline.name or default_name(pipeline.outputs[0].text)
         common: dict[str, Any] = dict(arguments)
-        by = common.pop("by", None)
+        key_by = common.pop("key_by", None)
         options = ConsumerOptions.of(name, **common)
         wiring = OperatorWiring.of(name, pipeline.install, pipeline.outputs, inputs=pipeline.inputs)
-        tasks = pipeline_tasks(options, wiring, by)
+        tasks = pipeline_tasks(options, wiring, key_by)
         return self.declare_once(
             f"the consumer {name}",
             lambda pipes: pipes.start_consumer(options, tasks),
