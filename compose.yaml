@@ -2,7 +2,7 @@
 #
 #   docker compose run --rm init                      create the mesh; asks for a passphrase for its root key
 #   docker compose up -d nats hub                     start the NATS server and the first node
-#   docker compose exec hub meshfold invite edge      print a join token for one node
+#   docker compose exec hub meshfold node invite edge      print a join token for one node
 #   MESHFOLD_JOIN_TOKEN=... docker compose up -d edge start the second node with that token
 #   docker compose exec hub meshfold status           show the state of the mesh
 #
@@ -28,7 +28,7 @@ services:
     <<: *node
     profiles: [init]
     command:
-      [init, --dir, /var/lib/meshfold/node, --mesh, home, --nats, "nats://nats:4222", --server-config, /broker/nats-server.conf]
+      [init, --state-dir, /var/lib/meshfold/node, --mesh, home, --nats, "nats://nats:4222", --server-config, /broker/nats-server.conf]
     # The NATS server has a volume of its own, so it cannot read the keys of the mesh.
     volumes: ["hub:/var/lib/meshfold", "broker:/broker"]
     network_mode: none

@@ -145,7 +145,7 @@ async def _start_path(
     )
     return {
         "voter": await stack.enter_async_context(
-            _process("meshfold", "node", "run", "--name=hub", f"--dir={mesh.state_dir}")
+            _process("meshfold", "node", "run", "--name=hub", f"--state-dir={mesh.state_dir}")
         ),
         "client": await stack.enter_async_context(_process("meshfold", *run)),
         "nats": mesh.server.pid,

@@ -138,7 +138,7 @@ class Machine:
 
     def delivered(self, reader: str) -> dict[str, dict[str, Any]]:
         """Return the accounting of a reader by route, for the routes that have delivered events."""
-        answer = self.meshfold("audit", "flow", "--json")
+        answer = self.meshfold("status", "--flow", "--json")
         rows = json.loads(answer.stdout)["routes"] if answer.returncode in (0, 1) and answer.stdout else []
         return {row["route"]: row for row in rows if row["reader"] == reader and row["delivered"] > 0}
 

@@ -165,9 +165,7 @@ class Plant:
         """Run an app as a unit, with a token from the voter of host a."""
         self.ask("a", f"invite {unit} --out {unit}.token")
         self.run("a", "#", f"scp /var/lib/meshfold/{unit}.token {host}:")
-        self.run(
-            host, "#", f"meshfold service install --unit {unit} --token-file {unit}.token -- --app {app}"
-        )
+        self.run(host, "#", f"meshfold node install --unit {unit} --token-file {unit}.token -- --app {app}")
 
     def start_traffic(self, on: str) -> None:
         """Add the roles of `ledger` to the rules, and run its apps on a host."""
@@ -218,7 +216,9 @@ class Plant:
 
     def doctor_says(self, words: str, meanwhile: Callable[[], object] = lambda: None, on: str = "a") -> None:
         host = self.hosts[on]
-        doctor = host.as_user("meshfold", host.python, "-m", "meshfold", "doctor", *CONTEXT.split())
+        doctor = host.as_user(
+            "meshfold", host.python, "-m", "meshfold", "status", "--checks", *CONTEXT.split()
+        )
         said = [""]
 
         def says() -> bool:

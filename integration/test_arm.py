@@ -65,7 +65,7 @@ def test_the_gateway_of_the_readme(arm: str, machine: Machine, unused_tcp_port: 
 
 def test_a_pipeline_fails_over_between_the_architectures(arm: str, machine: Machine, tmp_path: Path) -> None:
     def start(python: str, name: str, app: str) -> subprocess.Popen[str]:
-        options = (f"--dir={tmp_path}/state", f"--name={name}", f"--app=ledger:{app}")
+        options = (f"--state-dir={tmp_path}/state", f"--name={name}", f"--app=ledger:{app}")
         return machine.start(python, "-m", "meshfold", "node", "run", *options)
 
     def check_traffic() -> None:
@@ -78,7 +78,7 @@ def test_a_pipeline_fails_over_between_the_architectures(arm: str, machine: Mach
     (file := machine.folder / "ledger").touch()
     (machine.folder / "ledger.py").symlink_to(ledger.__file__)
     (machine.folder / "rules.toml").write_text(ledger.RULES)
-    machine.ask("apply", "rules.toml")
+    machine.ask("rules", "apply", "rules.toml")
     start(machine.python, "producer-1", "produce")
     for number, python in enumerate((machine.python, arm, machine.python)):
         counter = start(python, f"counter-{number}", "count")

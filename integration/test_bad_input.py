@@ -64,14 +64,17 @@ def refused(answer: subprocess.CompletedProcess[str], code: int, *named: str) ->
         (("route", "publish", "a/b/c", "[" * 100_000), "not JSON"),
         (("route", "publish", "a/b/c", "1", "--schema", "protobof"), "unknown schema type 'protobof'"),
         (("grant", "issue", "x", "a/b/c", "--action", "FLY"), "META_READ"),
-        (("init", "--dir", "m"), "--key-file"),
-        (("init", "--dir", "m", "--key-file", "no/such/folder/k"), "no/such/folder/k"),
-        (("init", "--dir", "m", "--passphrase-file", "/dev/zero"), "/dev/zero has more than 4096 bytes"),
-        (("join", "--dir", "j", "--token-file", "missing"), "missing"),
-        (("join", "--dir", "j", "--token-file", "/dev/zero"), "/dev/zero has more than"),
-        (("join", "--dir", "j", "--creds", "/dev/zero"), "/dev/zero has more than"),
-        (("node", "run"), "--dir"),
-        (("node", "run", "--dir", "nothing-here"), "meshfold invite"),
+        (("init", "--state-dir", "m"), "--key-file"),
+        (("init", "--state-dir", "m", "--key-file", "no/such/folder/k"), "no/such/folder/k"),
+        (
+            ("init", "--state-dir", "m", "--passphrase-file", "/dev/zero"),
+            "/dev/zero has more than 4096 bytes",
+        ),
+        (("node", "join", "--state-dir", "j", "--token-file", "missing"), "missing"),
+        (("node", "join", "--state-dir", "j", "--token-file", "/dev/zero"), "/dev/zero has more than"),
+        (("node", "join", "--state-dir", "j", "--creds", "/dev/zero"), "/dev/zero has more than"),
+        (("node", "run"), "--state-dir"),
+        (("node", "run", "--state-dir", "nothing-here"), "meshfold node invite"),
     ],
     ids=lambda value: " ".join(value)[:60] if isinstance(value, tuple) else "",
 )
@@ -86,8 +89,8 @@ def test_what_cannot_be_used_is_one_line_and_exit_code_two(
 def test_a_path_that_the_shell_should_have_replaced_is_refused(
     meshfold: Callable[..., Any], tmp_path: Path, path: str
 ) -> None:
-    refused(meshfold("up", "--for", "1s", "--dir", path), 2, "pass the full path")
-    refused(meshfold("init", "--dir", path, "--key-file", "k"), 2, "pass the full path")
+    refused(meshfold("up", "--for", "1s", "--state-dir", path), 2, "pass the full path")
+    refused(meshfold("init", "--state-dir", path, "--key-file", "k"), 2, "pass the full path")
     assert {entry.name for entry in tmp_path.iterdir()} <= {"k"}
 
 
@@ -102,17 +105,17 @@ def test_a_folder_with_other_files_and_what_is_no_folder_are_refused(
     file.write_text("mine")
     loop.symlink_to(loop)
     for command in (("up", "--for", "1s"), ("init", "--key-file", str(tmp_path / "k"))):
-        refused(meshfold(*command, "--dir", str(full)), 2, "notes.txt", "empty or new")
-        refused(meshfold(*command, "--dir", str(file)), 2, "file", "choose a folder")
-        refused(meshfold(*command, "--dir", str(file / "x")), 2, "file", "choose a folder")
-        refused(meshfold(*command, "--dir", str(loop)), 2, "loop", "choose a folder")
-        refused(meshfold(*command, "--dir", "../../../../../../../../etc"), 2, "/etc")
+        refused(meshfold(*command, "--state-dir", str(full)), 2, "notes.txt", "empty or new")
+        refused(meshfold(*command, "--state-dir", str(file)), 2, "file", "choose a folder")
+        refused(meshfold(*command, "--state-dir", str(file / "x")), 2, "file", "choose a folder")
+        refused(meshfold(*command, "--state-dir", str(loop)), 2, "loop", "choose a folder")
+        refused(meshfold(*command, "--state-dir", "../../../../../../../../etc"), 2, "/etc")
     assert [entry.name for entry in full.iterdir()] == ["notes.txt"]
     assert file.read_text() == "mine"
 
 
 def test_a_secret_on_the_command_line_is_refused_and_not_repeated(meshfold: Callable[..., Any]) -> None:
-    answer = meshfold("join", "--dir", "j", "mfj1_c2VjcmV0")
+    answer = meshfold("node", "join", "--state-dir", "j", "mfj1_c2VjcmV0")
     refused(answer, 2, "--token-file")
     assert "c2VjcmV0" not in answer.stderr
     for url in (
@@ -121,7 +124,10 @@ def test_a_secret_on_the_command_line_is_refused_and_not_repeated(meshfold: Call
         "tls://a:hunter2@h:99999",
         "nats://h,nats://u:hunter2@h",
     ):
-        for command in (("init", "--dir", "m", "--key-file", "k"), ("join", "--dir", "j")):
+        for command in (
+            ("init", "--state-dir", "m", "--key-file", "k"),
+            ("node", "join", "--state-dir", "j"),
+        ):
             answer = meshfold(*command, "--nats", url, stdin=token())
             refused(answer, 2, "--creds")
             assert "hunter2" not in answer.stderr
@@ -176,10 +182,10 @@ def test_a_full_disk_is_one_line_and_the_state_is_usable_once_there_is_room(
     meshfold: Callable[..., Any], disk: Callable[..., Path]
 ) -> None:
     folder = disk("size=64k") / "state"
-    answer = meshfold("up", "--for", "1s", "--dir", str(folder))
+    answer = meshfold("up", "--for", "1s", "--state-dir", str(folder))
     refused(answer, 2, "o space left on device")
     subprocess.run(["mount", "-o", "remount,size=64m", str(folder.parent)], check=True)
-    again = meshfold("up", "--for", "1s", "--dir", str(folder))
+    again = meshfold("up", "--for", "1s", "--state-dir", str(folder))
     assert again.returncode == 0, again.stderr
 
 
@@ -187,10 +193,13 @@ def test_a_full_disk_is_one_line_and_the_state_is_usable_once_there_is_room(
 def test_a_read_only_disk_is_one_line(meshfold: Callable[..., Any], disk: Callable[..., Path]) -> None:
     folder = disk("size=1m,ro")
     refused(
-        meshfold("up", "--for", "1s", "--dir", str(folder)), 2, "Read-only file system", "choose a folder"
+        meshfold("up", "--for", "1s", "--state-dir", str(folder)),
+        2,
+        "Read-only file system",
+        "choose a folder",
     )
     refused(
-        meshfold("init", "--dir", str(folder / "m"), "--key-file", str(folder / "k")),
+        meshfold("init", "--state-dir", str(folder / "m"), "--key-file", str(folder / "k")),
         2,
         "Read-only file system",
     )

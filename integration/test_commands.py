@@ -33,7 +33,7 @@ def commands(group: Any = None, before: tuple[str, ...] = ()) -> Iterator[tuple[
 
 COMMANDS = dict(commands())
 #: Commands that do not print a JSON document, but a script, a schema or a log.
-NOT_JSON = {("completion",), ("schema",), ("node", "run")}
+NOT_JSON = {("completion",), ("node", "schema"), ("node", "run")}
 
 
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
@@ -98,10 +98,10 @@ def test_a_shell_completes_commands_and_options(tmp_path: Path) -> None:
 def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
     """A machine on which `up` runs, and a node that has joined and stopped."""
     machine = Machine(tmp_path_factory.mktemp("commands") / "machine")
-    machine.start_meshfold("up", "--json", "--dir", "state")
+    machine.start_meshfold("up", "--json", "--state-dir", "state")
     machine.wait_for_demo()
-    machine.ask("invite", "guest", "--out", "guest.token")
-    machine.ask("join", "--dir", "guest", "--token-file", "guest.token")
+    machine.ask("node", "invite", "guest", "--out", "guest.token")
+    machine.ask("node", "join", "--state-dir", "guest", "--token-file", "guest.token")
     yield machine
     machine.stop()
 
@@ -114,14 +114,14 @@ def latest(machine: Machine) -> str:
 #: The arguments of each command, which may depend on the mesh, and the fields of its JSON document.
 ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "status": (lambda m: [], ("nodes", "groups", "problems")),
-    "top": (lambda m: [], ("routes",)),
+    "route top": (lambda m: [], ("routes",)),
     "why": (lambda m: [latest(m)], ("event", "causes")),
-    "effects": (lambda m: [latest(m)], ("event", "effects")),
-    "exceptions": (lambda m: [], ("nodes",)),
-    "doctor": (lambda m: [], ("checks",)),
-    "expiry": (lambda m: [], ("ends",)),
+    "why --effects": (lambda m: [latest(m)], ("event", "effects")),
+    "status --exceptions": (lambda m: [], ("nodes",)),
+    "status --checks": (lambda m: [], ("checks",)),
+    "status --expiry": (lambda m: [], ("ends",)),
     "version": (lambda m: [], ("meshfold", "native", "server", "protocol")),
-    "leader": (lambda m: ["control"], ("leader", "term", "token")),
+    "control leader": (lambda m: ["control"], ("leader", "term", "token")),
     "route ls": (lambda m: [], ("routes",)),
     "route show": (lambda m: ["edge/host/cpu"], ("route", "address", "schema", "secrecy")),
     "route latest": (lambda m: ["edge/host/cpu"], ("id", "route", "value", "seq", "producer")),
@@ -134,20 +134,23 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
         lambda m: [m.ask("grant", "issue", "outsider", "edge/host/swap", "--action", "META_READ")["id"]],
         ("policy_epoch",),
     ),
-    "plan": (lambda m: [_rules(m)], ("revision", "changes", "rotates", "temporary")),
-    "apply": (lambda m: [_rules(m)], ("revision", "changes")),
-    "export": (lambda m: [], ("revision", "text")),
+    "rules plan": (lambda m: [_rules(m)], ("revision", "changes", "rotates", "temporary")),
+    "rules apply": (lambda m: [_rules(m)], ("revision", "changes")),
+    "rules export": (lambda m: [], ("revision", "text")),
     "control usage": (lambda m: [], ("owners",)),
     "control ls": (lambda m: [], ("keys",)),
-    "audit flow": (lambda m: [], ("routes", "unexplained")),
-    "init": (lambda m: ["--dir", "other", "--key-file", "k"], ("mesh", "node", "id")),
-    "backup": (lambda m: ["saved", "--dir", "state"], ("file", "bytes")),
-    "restore": (lambda m: ["saved", "--dir", "new", "--key-file", "state/root.key"], ("voter", "restored")),
-    "service install": (lambda m: ["--dir", "other", "--user", "root", "--out", "."], ("units",)),
+    "status --flow": (lambda m: [], ("routes", "unexplained")),
+    "init": (lambda m: ["--state-dir", "other", "--key-file", "k"], ("mesh", "node", "id")),
+    "voter backup": (lambda m: ["saved", "--state-dir", "state"], ("file", "bytes")),
+    "voter restore": (
+        lambda m: ["saved", "--state-dir", "new", "--key-file", "state/root.key"],
+        ("voter", "restored"),
+    ),
+    "node install": (lambda m: ["--state-dir", "other", "--user", "root", "--out", "."], ("units",)),
     "new app": (lambda m: [], ("files",)),
     "new gateway": (lambda m: [], ("files",)),
-    "invite": (lambda m: ["somebody"], ("mesh", "node", "id", "token")),
-    "join": (lambda m: ["--dir", "second", "--token-file", _token(m)], ("mesh", "node", "id")),
+    "node invite": (lambda m: ["somebody"], ("mesh", "node", "id", "token")),
+    "node join": (lambda m: ["--state-dir", "second", "--token-file", _token(m)], ("mesh", "node", "id")),
     "node ls": (lambda m: [], ("nodes",)),
     "node approve": (lambda m: ["guest"], ("name", "id", "dormant")),
     "node retire": (lambda m: ["guest"], ("name", "id", "retired", "policy_epoch")),
@@ -163,7 +166,7 @@ def _rules(machine: Machine) -> str:
 
 
 def _token(machine: Machine) -> str:
-    machine.ask("invite", "second", "--out", "second.token")
+    machine.ask("node", "invite", "second", "--out", "second.token")
     return "second.token"
 
 
@@ -181,7 +184,7 @@ def test_json_of_a_command_is_one_document_with_its_fields(mesh: Machine, name: 
 
 @pytest.mark.slow
 def test_the_api_prints_its_url_as_json(mesh: Machine) -> None:
-    server = mesh.start_meshfold("api", "--listen=127.0.0.1:0", "--json")
+    server = mesh.start_meshfold("node", "api", "--listen=127.0.0.1:0", "--json")
     assert server.stdout is not None
     assert json.loads(server.stdout.readline())["url"].startswith("http://127.0.0.1:")
     server.terminate()
@@ -196,8 +199,8 @@ def test_no_command_is_without_a_test_of_its_json() -> None:
 #: Commands that are tested together with the feature that they belong to.
 TESTED_BY_THEIR_OWNERS = frozenset(
     {
-        "api",
-        "audit log",
+        "node api",
+        "node audit",
         "call",
         "token create",
         "token ls",
@@ -224,12 +227,12 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "network show",
         "network watch",
         "pack build",
-        "pack inspect",
+        "pack show",
         "pack key",
         "pack load",
         "pack ls",
         "pack rm",
-        "query",
+        "node query",
         "queue cancel",
         "queue purge",
         "consumer cancel",
@@ -241,7 +244,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "consumer seek",
         "consumer show",
         "consumer skip",
-        "recover",
+        "voter recover",
         "route export",
         "route retention",
         "route purge",
@@ -249,12 +252,11 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "store quota",
         "store restore",
         "store usage",
-        "trace",
         "voter add",
         "voter grace",
         "voter ls",
         "voter rebuild",
-        "voter remove",
+        "voter rm",
         "voter replace",
     }
 )
@@ -271,8 +273,8 @@ def kept_out(answer: subprocess.CompletedProcess[str]) -> None:
 
 @pytest.mark.slow
 def test_a_retired_member_is_refused_and_a_voter_cannot_be_retired(mesh: Machine) -> None:
-    mesh.ask("invite", "leaver", "--out", "leaver.token")
-    mesh.ask("join", "--dir", "leaver", "--token-file", "leaver.token")
+    mesh.ask("node", "invite", "leaver", "--out", "leaver.token")
+    mesh.ask("node", "join", "--state-dir", "leaver", "--token-file", "leaver.token")
     own = ("--context", "leaver/context.json")
     assert mesh.meshfold("route", "latest", "edge/host/cpu", *own).returncode == 0
     kept = mesh.meshfold("node", "rm", "leaver")
@@ -295,17 +297,17 @@ def test_a_retired_member_is_refused_and_a_voter_cannot_be_retired(mesh: Machine
 
 @pytest.mark.slow
 def test_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh: Machine) -> None:
-    mesh.ask("invite", "stranger", "--no-grants", "--out", "stranger.token")
-    mesh.ask("join", "--dir", "stranger", "--token-file", "stranger.token")
+    mesh.ask("node", "invite", "stranger", "--no-grants", "--out", "stranger.token")
+    mesh.ask("node", "join", "--state-dir", "stranger", "--token-file", "stranger.token")
     own = ("--context", "stranger/context.json")
     for command in (
-        ("audit", "flow"),
-        ("audit", "log"),
+        ("status", "--flow"),
+        ("node", "audit"),
         ("route", "ls"),
         ("route", "latest", "edge/host/cpu"),
         ("route", "watch", "edge/host/cpu"),
         ("route", "publish", "stranger/a/b", "1"),
-        ("top",),
+        ("route", "top"),
         ("why", latest(mesh)),
     ):
         answer = mesh.meshfold(*command, *own)
@@ -324,7 +326,7 @@ def test_a_decision_about_a_life_that_is_none_is_refused(mesh: Machine) -> None:
 
 @pytest.mark.slow
 def test_schema_is_json_schema_and_names_every_setting(mesh: Machine) -> None:
-    document = json.loads(mesh.meshfold("schema").stdout)
+    document = json.loads(mesh.meshfold("node", "schema").stdout)
     assert document["$schema"].startswith("https://json-schema.org/")
     assert "node" in document["$defs"]["Settings"]["properties"]
 
@@ -346,7 +348,7 @@ def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
         ("version", "2>&- >&- <&-", 0, ""),
         ("version", "| true", 0, ""),
         ("--version", "| true", 0, ""),
-        ("schema", "| head -c 1 >/dev/null", 0, ""),
+        ("node schema", "| head -c 1 >/dev/null", 0, ""),
         ("--help", "| head -n 1 >/dev/null", 0, ""),
         ("status", "| true", 0, ""),
         ("version", ">/dev/full", 2, "No space left on device"),
@@ -372,7 +374,7 @@ def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
 @pytest.mark.slow
 def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
-    program = f"{shlex.quote(sys.executable)} -m meshfold up --empty --for 1s --dir"
+    program = f"{shlex.quote(sys.executable)} -m meshfold up --empty --for 1s --state-dir"
     for number, redirected in enumerate(("| true", ">&- 2>&- <&-")):
         answer = machine.run("bash", "-c", f"set -o pipefail; {program} state-{number} {redirected}")
         assert answer.returncode == 0, answer.stderr
@@ -404,19 +406,21 @@ def test_publishing_on_a_route_of_another_is_exit_code_three(mesh: Machine) -> N
 
 @pytest.mark.slow
 def test_any_query_is_asked_by_its_name_of_one_node_or_of_all(mesh: Machine) -> None:
-    one = mesh.ask("query", "describe", "route=edge/host/cpu", "--node", "edge")
+    one = mesh.ask("node", "query", "describe", "route=edge/host/cpu", "--node", "edge")
     assert {row["row"] for row in one["rows"]} >= {"RouteRow", "EdgeRow"}
-    page = mesh.ask("query", "buffer_stats", "--node", "edge", "--limit", "1")
-    rest = mesh.ask("query", "buffer_stats", "--node", "edge", "--limit", "1000", "--after", page["next"])
+    page = mesh.ask("node", "query", "buffer_stats", "--node", "edge", "--limit", "1")
+    rest = mesh.ask(
+        "node", "query", "buffer_stats", "--node", "edge", "--limit", "1000", "--after", page["next"]
+    )
     assert len(page["rows"]) == 1
     assert rest["rows"]
-    everyone = mesh.ask("query", "topology")
+    everyone = mesh.ask("node", "query", "topology")
     assert set(everyone["answers"]) >= {"edge", "hub"}
-    shown = mesh.meshfold("query", "describe", "route=edge/host/cpu", "--node", "edge")
+    shown = mesh.meshfold("node", "query", "describe", "route=edge/host/cpu", "--node", "edge")
     assert shown.returncode == 0, shown.stderr
     assert "route=edge/host/cpu" in shown.stdout
-    nowhere = mesh.meshfold("query", "describe", "route=no/such/route", "--node", "edge")
+    nowhere = mesh.meshfold("node", "query", "describe", "route=no/such/route", "--node", "edge")
     assert nowhere.returncode == 2
     assert "no route no/such/route" in nowhere.stderr
-    nobody = mesh.meshfold("query", "topology", "--node", "nobody")
+    nobody = mesh.meshfold("node", "query", "topology", "--node", "nobody")
     assert nobody.returncode == 2, nobody.stderr

@@ -37,7 +37,7 @@ def test_a_new_app_runs_in_both_ways_and_stops_on_sigterm(
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
     assert run(*MESHFOLD, "new", "app", cwd=tmp_path).returncode == 0
     start = partial(subprocess.Popen, cwd=tmp_path / "app", stdout=subprocess.PIPE, text=True)
-    service = ("node", "run", "--dir", tmp_path / "state", "--name", "sensor", "--app", "sensor:app")
+    service = ("node", "run", "--state-dir", tmp_path / "state", "--name", "sensor", "--app", "sensor:app")
     with (
         LocalMesh(tmp_path / "state") as mesh,
         mesh.node("hub"),

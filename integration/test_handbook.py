@@ -194,16 +194,18 @@ def create_mesh_of_one_host(plant: Plant, host: str, name: str) -> None:
     plant.power_on(host)
     folder = "/var/lib/meshfold/node"
     server = f"nats://10.78.0.{ADDRESSES[host]}:4222"
-    plant.run(host, "#", f"meshfold init --dir {folder} --mesh {name} --key-file root.key --nats {server}")
-    plant.run(host, "#", f"meshfold service install --nats-config {folder}/nats-server.conf")
+    plant.run(
+        host, "#", f"meshfold init --state-dir {folder} --mesh {name} --key-file root.key --nats {server}"
+    )
+    plant.run(host, "#", f"meshfold node install --nats-config {folder}/nats-server.conf")
 
 
 def create_site(plant: Plant, host: str, name: str, rules: str) -> None:
     """Create a mesh of one host, with a unit for its links."""
     create_mesh_of_one_host(plant, host, name)
     plant.hosts[host].path("/var/lib/meshfold/rules.toml").write_text(rules)
-    plant.ask(host, "apply rules.toml")
-    plant.run(host, "#", "meshfold service install --unit link-1 --invite")
+    plant.ask(host, "rules apply rules.toml")
+    plant.run(host, "#", "meshfold node install --unit link-1 --invite")
 
 
 @pytest.mark.deploy
@@ -222,7 +224,7 @@ def test_the_units_of_a_gateway_and_of_a_link_send_to_another_site_again_after_a
     plant.run("c", "#", "meshfold new gateway /etc/meshfold/line-7")
     ship.sync()
     options = "--app /etc/meshfold/line-7/gateway.toml --config /etc/meshfold/line-7/meshfold.toml"
-    plant.run("c", "#", f"meshfold service install --unit gateway --invite -- {options}")
+    plant.run("c", "#", f"meshfold node install --unit gateway --invite -- {options}")
     latest = ("route", "latest", "gateway/line-7/tags@ship", "--json", *CONTEXT.split())
 
     def press_is_seen_at_the_harbour() -> None:

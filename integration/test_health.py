@@ -23,7 +23,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Local
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
     errors = tmp_path / "hub.err"
     with LocalMesh(tmp_path / "state") as mesh, errors.open("wb") as log:
-        command = ["node", "run", "--dir", str(mesh.state_dir), "--name", "hub", "--app", "sampler"]
+        command = ["node", "run", "--state-dir", str(mesh.state_dir), "--name", "hub", "--app", "sampler"]
         process = subprocess.Popen(
             [sys.executable, "-m", "meshfold", *command, "--health-listen", "127.0.0.1:0"],
             stdout=subprocess.DEVNULL,

@@ -67,9 +67,9 @@ def test_a_second_signal_while_it_drains_changes_nothing(machine: Machine, signa
 
 
 def test_a_node_that_is_told_to_stop_while_it_starts_leaves_no_partial_state(machine: Machine) -> None:
-    machine.ask("init", "--dir", "mesh", "--key-file", "k", "--nats", "nats://127.0.0.1:1")
+    machine.ask("init", "--state-dir", "mesh", "--key-file", "k", "--nats", "nats://127.0.0.1:1")
     for _ in range(3):
-        run = machine.start_meshfold("node", "run", "--dir", "mesh")
+        run = machine.start_meshfold("node", "run", "--state-dir", "mesh")
         run.send_signal(signal.SIGTERM)
         run.communicate(timeout=RUN_S)
     # Nothing is damaged: the folder still contains the mesh.

@@ -104,7 +104,7 @@ def found_mesh(broker: Machine, hub: Machine) -> None:
     made = hub.ask(
         "init",
         "--open",
-        "--dir",
+        "--state-dir",
         "mesh",
         "--key-file",
         "root.key",
@@ -117,7 +117,7 @@ def found_mesh(broker: Machine, hub: Machine) -> None:
     broker.start(find_server(), "-c", made["server_config"])
     reads = [part for name in routes_of() for part in ("--read", f"edge-1/host/{name}")]
     wait_for(lambda: reachable(hub), broker.logs)
-    hub.start_meshfold("node", "run", "--dir", "mesh", *reads)
+    hub.start_meshfold("node", "run", "--state-dir", "mesh", *reads)
 
 
 def reachable(machine: Machine) -> bool:
@@ -129,8 +129,8 @@ def reachable(machine: Machine) -> bool:
 def let_in(hub: Machine, other: Machine, name: str, *how: str) -> None:
     """Run `invite` on the hub's machine, copy the token, and run `join` on the other machine."""
     wait_for(lambda: hub.meshfold("status").returncode == 0, hub.logs)
-    hub.ask("invite", name, "--for", "1h", "--out", str(other.folder / f"{name}.token"), *how)
-    joined = other.ask("join", "--dir", name, "--token-file", f"{name}.token")
+    hub.ask("node", "invite", name, "--for", "1h", "--out", str(other.folder / f"{name}.token"), *how)
+    joined = other.ask("node", "join", "--state-dir", name, "--token-file", f"{name}.token")
     assert (joined["mesh"], joined["node"]) == ("plant", name)
 
 
@@ -143,7 +143,7 @@ def test_two_machines_and_a_broker_give_the_sealed_routes_of_up(
     assert sniffer.stdout.readline().strip() == "listening"
     found_mesh(broker, hub)
     let_in(hub, edge, "edge-1")
-    edge_run = edge.start_meshfold("node", "run", "--dir", "edge-1", "--app", "sampler")
+    edge_run = edge.start_meshfold("node", "run", "--state-dir", "edge-1", "--app", "sampler")
     rows = wait_for(
         lambda: rows if len(rows := hub.delivered("hub")) == len(routes_of()) else None,
         lambda: hub.logs() + edge.logs(),
@@ -166,18 +166,20 @@ def test_two_machines_and_a_broker_give_the_sealed_routes_of_up(
     assert refused.returncode == 3, refused.stderr
     assert "META_READ" in refused.stderr
     # The token was used, so another machine cannot join with it.
-    again = hub.meshfold("join", "--dir", "thief", "--token-file", str(edge.folder / "edge-1.token"))
+    again = hub.meshfold(
+        "node", "join", "--state-dir", "thief", "--token-file", str(edge.folder / "edge-1.token")
+    )
     assert again.returncode == 2, again.stderr
     assert "used by another request" in again.stderr
     # A second process cannot use the same folder, and the message says why.
-    second = edge.meshfold("node", "run", "--dir", "edge-1")
+    second = edge.meshfold("node", "run", "--state-dir", "edge-1")
     assert second.returncode == 2
     assert "in use" in second.stderr
     # A node that stops reports its last numbers, so no loss is unexplained.
     edge_run.send_signal(signal.SIGTERM)
     edge_run.communicate(timeout=RUN_S)
     assert edge_run.returncode == 0, edge.logs()
-    flow = hub.ask("audit", "flow")
+    flow = hub.ask("status", "--flow")
     assert flow["unexplained"] == 0
     assert all(row["unknown_tail"] == 0 for row in flow["routes"])
     sniffer.send_signal(signal.SIGTERM)

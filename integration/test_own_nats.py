@@ -46,13 +46,13 @@ class Site:
 
     def begin(self) -> None:
         """Create the mesh, let the edge node join, run both nodes, and wait until events arrive."""
-        self.hub.ask("init", "--open", "--dir", "mesh", "--key-file", "root.key", "--nats", self.url)
+        self.hub.ask("init", "--open", "--state-dir", "mesh", "--key-file", "root.key", "--nats", self.url)
         reads = [part for name in routes_of() for part in ("--read", f"edge-1/host/{name}")]
-        self.hub.start_meshfold("node", "run", "--dir", "mesh", *reads)
+        self.hub.start_meshfold("node", "run", "--state-dir", "mesh", *reads)
         wait_for(lambda: self.hub.meshfold("status").returncode == 0, self.hub.logs)
-        self.hub.ask("invite", "edge-1", "--out", str(self.edge.folder / "token"))
-        self.edge.ask("join", "--dir", "edge-1", "--token-file", "token")
-        self.edge.start_meshfold("node", "run", "--dir", "edge-1", "--app", "sampler")
+        self.hub.ask("node", "invite", "edge-1", "--out", str(self.edge.folder / "token"))
+        self.edge.ask("node", "join", "--state-dir", "edge-1", "--token-file", "token")
+        self.edge.start_meshfold("node", "run", "--state-dir", "edge-1", "--app", "sampler")
         self.arrives()
 
     def arrives(self, above: int = 0) -> dict[str, dict[str, Any]]:
@@ -69,8 +69,8 @@ class Site:
         return found
 
     def check(self, name: str) -> dict[str, Any]:
-        """Return a row of `meshfold doctor`."""
-        return next(row for row in self.hub.ask("doctor")["checks"] if row["name"] == name)
+        """Return a row of `meshfold status --checks`."""
+        return next(row for row in self.hub.ask("status", "--checks")["checks"] if row["name"] == name)
 
 
 async def listen(url: str, messages: int) -> list[bytes]:
@@ -100,8 +100,10 @@ def test_on_an_open_server_only_the_nodes_enforce_grants_and_doctor_says_so(
     assert any(b"edge-1.host.cpu" in data for data in heard), "the frames are heard: the listener works"
     assert not any(b"percent" in data for data in heard), "a sealed value was readable"
     # A client that can subscribe to every subject of the server still has no grant.
-    site.hub.ask("invite", "stranger", "--no-grants", "--out", "stranger.token")
-    site.edge.ask("join", "--dir", "stranger", "--token-file", str(site.hub.folder / "stranger.token"))
+    site.hub.ask("node", "invite", "stranger", "--no-grants", "--out", "stranger.token")
+    site.edge.ask(
+        "node", "join", "--state-dir", "stranger", "--token-file", str(site.hub.folder / "stranger.token")
+    )
     refused = site.edge.meshfold("route", "watch", "edge-1/host/cpu", "--context", "stranger/context.json")
     assert refused.returncode == 3, refused.stderr
 
@@ -166,8 +168,10 @@ def test_tls_asked_of_a_plaintext_server_is_refused(tmp_path: Path, started: lis
     server = Server(tmp_path / "server")
     machine = Machine(tmp_path / "machine")
     started += [server, machine]
-    machine.ask("init", "--dir", "mesh", "--key-file", "k", "--nats", server.url.replace("nats:", "tls:"))
-    refused = machine.meshfold("node", "run", "--dir", "mesh")
+    machine.ask(
+        "init", "--state-dir", "mesh", "--key-file", "k", "--nats", server.url.replace("nats:", "tls:")
+    )
+    refused = machine.meshfold("node", "run", "--state-dir", "mesh")
     assert refused.returncode == 2
     assert "no fallback to plaintext" in refused.stderr
 
@@ -234,11 +238,11 @@ def test_a_server_that_is_none_or_too_old_is_one_line_and_exit_code_two(
     tmp_path: Path, talker: Callable[[bytes], str], words: bytes, named: str
 ) -> None:
     machine = Machine(tmp_path / "machine")
-    machine.ask("init", "--dir", "mesh", "--key-file", "k", "--nats", talker(words))
-    machine.ask("invite", "edge-1", "--context", "mesh/context.json", "--out", "token")
+    machine.ask("init", "--state-dir", "mesh", "--key-file", "k", "--nats", talker(words))
+    machine.ask("node", "invite", "edge-1", "--context", "mesh/context.json", "--out", "token")
     for command in (
-        ("node", "run", "--dir", "mesh"),
-        ("join", "--dir", "j", "--token-file", "token"),
+        ("node", "run", "--state-dir", "mesh"),
+        ("node", "join", "--state-dir", "j", "--token-file", "token"),
         ("status", "--context", "mesh/context.json"),
     ):
         answer = machine.meshfold(*command)
@@ -249,7 +253,7 @@ def test_a_server_that_is_none_or_too_old_is_one_line_and_exit_code_two(
 
 def test_a_server_that_is_not_there_is_one_line_and_exit_code_one(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
-    machine.ask("init", "--dir", "mesh", "--key-file", "k", "--nats", "nats://127.0.0.1:1")
+    machine.ask("init", "--state-dir", "mesh", "--key-file", "k", "--nats", "nats://127.0.0.1:1")
     # A voter waits for its NATS server, but a command does not.
     answer = machine.meshfold("status", "--context", "mesh/context.json")
     assert answer.returncode == 1

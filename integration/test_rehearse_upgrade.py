@@ -31,7 +31,7 @@ from integration.voters import NAMES, Voters
 pytestmark = [pytest.mark.rehearsal, pytest.mark.timeout(1800)]
 
 CONTEXT = ("--context", "node/context.json")
-RUN = ("node", "run", "--dir", "node")
+RUN = ("node", "run", "--state-dir", "node")
 PLANT_RULES = """
 [roles.worker]
 runs = ["sums"]
@@ -118,7 +118,7 @@ class Deployment:
             str(folder / "gateway.toml"),
             "--node",
             "gateway",
-            "--dir",
+            "--state-dir",
             "node",
             *allowed,
         )
@@ -141,15 +141,15 @@ class Deployment:
             self._add(Service(name, site, machine, (*RUN, "--name", name)))
         wait_for(lambda: site.control().get("leader"), site.logs)
         (site.home.folder / "rules.toml").write_text(rules)
-        site.home.ask("apply", "rules.toml", *CONTEXT)
+        site.home.ask("rules", "apply", "rules.toml", *CONTEXT)
         return site
 
     def _join(self, name: str, site: Voters, *command: str) -> Service:
         machine = Machine(self._folder / name, environ={"NATS_URL": site.server.url})
         self._stack.callback(machine.stop)
         shutil.copy(upgrade_apps.__file__, machine.folder)
-        site.home.ask("invite", name, "--out", str(machine.folder / "token"), *CONTEXT)
-        machine.ask("join", "--dir", "node", "--token-file", "token")
+        site.home.ask("node", "invite", name, "--out", str(machine.folder / "token"), *CONTEXT)
+        machine.ask("node", "join", "--state-dir", "node", "--token-file", "token")
         return self._add(Service(name, site, machine, command))
 
     def logs(self) -> str:

@@ -30,13 +30,13 @@ def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
 
     def control(after_term: int) -> dict[str, Any] | None:
         """Return the group if it has a leader in a later term. There is none during an election."""
-        answer = process.command("leader", "control", "--json")
+        answer = process.command("control", "leader", "control", "--json")
         group = json.loads(answer.stdout) if answer.returncode == 0 else {}
         return group if group.get("leader") and group["term"] > after_term else None
 
     before = until(lambda: control(0), "a leader")
     assert sorted(before["voters"]) == ["edge", "hub", "node-3"]
-    handed = process.command("leader", "control", "--step-down", "--json")
+    handed = process.command("control", "leader", "control", "--step-down", "--json")
     assert handed.returncode == 0, handed.stderr
     leader = until(lambda: control(before["term"]), "another leader")
     killed = process.child(leader["leader"])
@@ -148,10 +148,10 @@ def test_ctrl_c_at_any_moment_of_the_start_leaves_nothing(
         (["up", "--no-such-option"], "--no-such-option"),
         (["up", "--otlp", "collector:4318"], "--otlp"),
         (["up", "--health-listen", "nowhere"], "nowhere"),
-        (["top", "--every", "1ms"], "--every"),
-        (["trace", "nonsense"], "nonsense"),
+        (["route", "top", "--every", "1ms"], "--every"),
+        (["why", "--spans", "nonsense"], "nonsense"),
         (["route", "latest", "no..route"], "no..route"),
-        (["up", "--dir", "/proc/no-such-place"], "/proc/no-such-place"),
+        (["up", "--state-dir", "/proc/no-such-place"], "/proc/no-such-place"),
     ],
 )
 @pytest.mark.slow

@@ -55,7 +55,15 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def mesh(folder: Path, sink: OtlpSink) -> Iterator[Up]:
     """A running mesh. At the end, Ctrl-C must stop it while a page and a command wait for events."""
-    options = ("--dir", str(folder / "state"), "--otlp", sink.url, "--health-listen", "127.0.0.1:0", "--ui")
+    options = (
+        "--state-dir",
+        str(folder / "state"),
+        "--otlp",
+        sink.url,
+        "--health-listen",
+        "127.0.0.1:0",
+        "--ui",
+    )
     process = Up(folder, *options)
     try:
         wait_until(process.is_ready, "a running mesh")
@@ -94,18 +102,20 @@ def test_a_second_terminal_finds_the_running_mesh(mesh: Up) -> None:
     assert {"edge", "hub"} <= {node["name"] for node in status["nodes"]}
     (control,) = (group for group in status["groups"] if group["group"] == "control")
     assert control["leader"] == "hub" and control["term"] >= 1
-    led = document_of(mesh, "leader", "control")
+    led = document_of(mesh, "control", "leader", "control")
     assert (led["leader"], led["term"]) == ("hub", control["term"])
-    assert document_of(mesh, "audit", "flow")["unexplained"] == 0
+    assert document_of(mesh, "status", "--flow")["unexplained"] == 0
 
     def row_with_rate() -> dict[str, Any] | None:
-        top = document_of(mesh, "top", "--every", "500ms")
+        top = document_of(mesh, "route", "top", "--every", "500ms")
         row = {(row["route"], row["reader"]): row for row in top["routes"]}["edge/host/cpu", "hub"]
         return row if row["rate_hz"] > 0 else None
 
     # On a busy machine, half a second may pass without an event.
     assert {"credit", "lag", "dropped", "pending"} <= set(wait_until(row_with_rate, "a rate"))
-    assert "hub" in {span["service"] for span in document_of(mesh, "trace", "hub/host/pressure")["spans"]}
+    assert "hub" in {
+        span["service"] for span in document_of(mesh, "why", "--spans", "hub/host/pressure")["spans"]
+    }
     watched = mesh.command("route", "watch", "edge/host/memory", "--count", "3", "--json")
     assert watched.returncode == 0, watched.stderr
 
@@ -156,7 +166,7 @@ def test_a_second_console_stops_with_a_page_open(mesh: Up) -> None:
 
 
 def test_a_second_mesh_in_the_same_folder_is_rejected_and_the_first_continues(mesh: Up, folder: Path) -> None:
-    second = mesh.command("up", "--dir", str(folder / "state"), "--for", "1s")
+    second = mesh.command("up", "--state-dir", str(folder / "state"), "--for", "1s")
     assert second.returncode == 2
     assert "is in use by another mesh" in second.stderr
     assert len(second.stderr.strip().splitlines()) == 1
@@ -165,13 +175,13 @@ def test_a_second_mesh_in_the_same_folder_is_rejected_and_the_first_continues(me
 
 def test_a_leader_that_is_told_to_step_down_is_followed_by_a_higher_token(mesh: Up) -> None:
     def token() -> int:
-        answer = mesh.command("leader", "pressure", "--json")
+        answer = mesh.command("control", "leader", "pressure", "--json")
         return int(json.loads(answer.stdout)["term"]) if answer.returncode == 0 else 0
 
     before = wait_until(token, "a leader of the derived route")
-    done = mesh.command("leader", "pressure", "--step-down", "--json")
+    done = mesh.command("control", "leader", "pressure", "--step-down", "--json")
     assert done.returncode in (0, 1), done.stderr
-    refused = mesh.command("leader", "control", "--step-down")
+    refused = mesh.command("control", "leader", "control", "--step-down")
     assert refused.returncode == 2
     assert "one voter" in refused.stderr
     wait_until(lambda: token() > before, "a later leadership")

@@ -29,7 +29,8 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
     before = voters.control()
     assert sorted(before["voters"]) == list(NAMES)
     doctor = {
-        row["name"]: row for row in voters.home.ask("doctor", "--context", "node/context.json")["checks"]
+        row["name"]: row
+        for row in voters.home.ask("status", "--checks", "--context", "node/context.json")["checks"]
     }
     assert doctor["voters"]["ok"] and before["leader"] in doctor["voters"]["detail"]
     assert "the server's permissions follow the grants" in doctor["permissions"]["detail"]
@@ -59,7 +60,7 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
     second = machines["hub-2"]
     key = ("--key-file", str(tmp_path / "root.key"))
     running = dict[str, Any]()
-    first.ask("init", "--dir", "node", "--voter", "hub-1", "--grace", "2h", *key)
+    first.ask("init", "--state-dir", "node", "--voter", "hub-1", "--grace", "2h", *key)
     conf = (first.folder / "node" / "nats-server.conf").read_text().splitlines()
     server = Server(tmp_path / "server", "\n".join(one for one in conf if not one.startswith("listen")))
 
@@ -68,8 +69,8 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
         runs = machines[name].logs().count(" runs in mesh ")
         machine.environ["NATS_URL"] = server.url
         if invited_at is not None:
-            machine.environ["MESHFOLD_JOIN_TOKEN"] = invited_at.ask("invite", name)["token"]
-        running[name] = machine.start_meshfold("node", "run", "--dir", "node")
+            machine.environ["MESHFOLD_JOIN_TOKEN"] = invited_at.ask("node", "invite", name)["token"]
+        running[name] = machine.start_meshfold("node", "run", "--state-dir", "node")
         wait_for(lambda: machine.logs().count(" runs in mesh ") > runs, machine.logs)
 
     def kill(*names: str) -> None:
@@ -88,20 +89,20 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
         kill("hub-1")
         start("hub-4", second)
         assert responding(second.ask("voter", "ls")) == {"hub-1": False, "hub-2": True, "hub-3": True}
-        assert [row["state"] for row in second.ask("invite", "--list")["invites"]] == ["used"] * 3
+        assert [row["state"] for row in second.ask("node", "invite", "--list")["invites"]] == ["used"] * 3
         second.ask("grant", "issue", "hub-4", "edge/host/cpu", "--action", "DEBUG_READ")
         assert set(responding(second.ask("voter", "replace", "hub-1", "hub-4", *key))) == {
             *NAMES[1:],
             "hub-4",
         }
         assert second.ask("voter", "grace", "12h") == {"grace_s": 43_200}
-        assert set(responding(second.ask("voter", "remove", "hub-4", *key))) == set(NAMES[1:])
+        assert set(responding(second.ask("voter", "rm", "hub-4", *key))) == set(NAMES[1:])
         kill("hub-3", "hub-4")
         assert "there is no quorum" in second.meshfold("voter", "ls").stdout
         wait_for(lambda: "grace period ends" in second.meshfold("status").stdout, second.logs)
         kill("hub-2")
-        assert "may be lost" in second.meshfold("voter", "rebuild", "--dir", "node", *key).stdout
-        assert second.ask("voter", "rebuild", "--dir", "node", "--yes", *key)["retired"] == ["hub-3"]
+        assert "may be lost" in second.meshfold("voter", "rebuild", "--state-dir", "node", *key).stdout
+        assert second.ask("voter", "rebuild", "--state-dir", "node", "--yes", *key)["retired"] == ["hub-3"]
         start("hub-2")
         assert responding(second.ask("voter", "ls")) == {"hub-2": True}
     finally:

@@ -89,7 +89,7 @@ class Plant:
         app = ("--app", f"plant:{name}") if name in APPS else ()
         self._logs[name] = self.machine.folder / f"log-{len(self.machine.processes)}"
         self._nodes[name] = self.machine.start_meshfold(
-            "node", "run", "--dir", folder, "--health-listen", "127.0.0.1:0", *app
+            "node", "run", "--state-dir", folder, "--health-listen", "127.0.0.1:0", *app
         )
 
     def restart(self, name: str) -> None:
@@ -152,7 +152,9 @@ def plant(tmp_path: Path) -> Iterator[Plant]:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     voters = [f"--voter={name}" for name in VOTERS]
-    machine.ask("init", "--dir", "a", "--key-file", "root.key", "--nats", f"nats://127.0.0.1:{port}", *voters)
+    machine.ask(
+        "init", "--state-dir", "a", "--key-file", "root.key", "--nats", f"nats://127.0.0.1:{port}", *voters
+    )
     (machine.folder / "root.key").unlink()
     with clock.start_server(
         find_server(), "-c", machine.folder / "a" / "nats-server.conf", "-a", "127.0.0.1"
@@ -169,10 +171,10 @@ def test_a_mesh_without_an_operator_is_well_on_every_twentieth_day_of_three_year
     context = ("--context", "a/context.json")
     for name in VOTERS:
         plant.start(name)
-    wait_for(lambda: machine.meshfold("apply", *context).returncode == 0, machine.logs)
+    wait_for(lambda: machine.meshfold("rules", "apply", *context).returncode == 0, machine.logs)
     for name in APPS:
-        machine.ask("invite", name, "--out", f"{name}.token", *context)
-        machine.ask("join", "--dir", name, "--token-file", f"{name}.token")
+        machine.ask("node", "invite", name, "--out", f"{name}.token", *context)
+        machine.ask("node", "join", "--state-dir", name, "--token-file", f"{name}.token")
         plant.start(name)
     plant.wait_until_well(0)
     names = (*VOTERS, *APPS)

@@ -65,7 +65,7 @@ class Up:
         assert self.process.poll() is None, f"up ended early: {self.errors()}"
         if "ready in" not in self.errors():
             return False
-        answer = self.command("audit", "flow", "--json")
+        answer = self.command("status", "--flow", "--json")
         if answer.returncode not in (0, 1) or not answer.stdout.strip():
             return False
         rows = json.loads(answer.stdout)["routes"]

@@ -21,7 +21,7 @@ class Voters:
         self.home = self.machines["hub-1"]
         options = [part for name in names for part in ("--voter", name)]
         made = self.home.ask(
-            "init", "--open", "--dir", "node", "--mesh", mesh, "--key-file", "root.key", *options
+            "init", "--open", "--state-dir", "node", "--mesh", mesh, "--key-file", "root.key", *options
         )
         for path in map(Path, made["carry"]):
             shutil.move(path, self.machines[path.name].folder / "node")
@@ -41,7 +41,9 @@ class Voters:
         """Start some voters, and wait until one leads all that are running."""
         for name in names:
             options = ["--name", name] if name == "hub-1" else []
-            self.running[name] = self.machines[name].start_meshfold("node", "run", "--dir", "node", *options)
+            self.running[name] = self.machines[name].start_meshfold(
+                "node", "run", "--state-dir", "node", *options
+            )
         wait_for(self.settled, self.logs)
 
     def kill(self, name: str) -> None:

@@ -101,7 +101,7 @@ def _run_node(folder: Path, name: str, url: str, app: str) -> None:
         "meshfold",
         "node",
         "run",
-        f"--dir={name}",
+        f"--state-dir={name}",
         f"--nats={url}",
         f"--app={app}",
         f"--wait={WAIT_S}",
@@ -216,7 +216,7 @@ class ChaosMesh:
 
     async def change_voters(self, at: str, change: Callable[[VoterAdmin], Awaitable[None]]) -> None:
         """Make a change as `meshfold voter` does at a voter."""
-        context, _ = find_mesh(None, None, {"dir": str(self.folder / at), "nats": self._own_url})
+        context, _ = find_mesh(None, None, {"state_dir": str(self.folder / at), "nats": self._own_url})
         operator = operator_of(self._authority(at).issuer.certificate.identity_pub)
 
         async def attempt() -> None:

@@ -31,7 +31,7 @@ KEY = re.compile(r"^(?P<indent> *)(?P<key>[A-Za-z_][\w.-]*):(?:\s|$)")
 SET_BY_CHART = frozenset(
     (
         "name",
-        "dir",
+        "state_dir",
         "app",
         "read",
         "health_listen",

@@ -58,7 +58,15 @@ class Group:
     def __enter__(self) -> Self:
         self._mesh.start()
         for name in VOTERS:
-            command = [str(MESHFOLD), "node", "run", "--dir", str(self._folder / "mesh"), "--name", name]
+            command = [
+                str(MESHFOLD),
+                "node",
+                "run",
+                "--state-dir",
+                str(self._folder / "mesh"),
+                "--name",
+                name,
+            ]
             with (self._folder / f"{name}.log").open("wb") as log:
                 self.voters[name] = subprocess.Popen(command, stdout=log, stderr=log, env=self._env)
         return self
@@ -69,7 +77,15 @@ class Group:
         :raises TimeoutError: if there is no leader within `START_S`
         """
         assert self._mesh.context is not None
-        command = [str(MESHFOLD), "leader", "control", "--json", "--context", str(self._mesh.context.path)]
+        command = [
+            str(MESHFOLD),
+            "control",
+            "leader",
+            "control",
+            "--json",
+            "--context",
+            str(self._mesh.context.path),
+        ]
         end = time.monotonic() + START_S
         while time.monotonic() < end:
             said = subprocess.run(command, capture_output=True, check=False).stdout

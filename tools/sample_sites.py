@@ -114,8 +114,8 @@ class Sites:
         await all_of([self.stop(name) for name in list(self.running)])
 
     async def apply(self, gateway: str) -> None:
-        """Roll out a gateway file with `meshfold apply`."""
-        words = (sys.executable, "-m", "meshfold", "apply", write_rules(self.folder, gateway))
+        """Roll out a gateway file with `meshfold rules apply`."""
+        words = (sys.executable, "-m", "meshfold", "rules", "apply", write_rules(self.folder, gateway))
         process = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
         output, _ = await process.communicate()
         if process.returncode:

@@ -69,9 +69,9 @@ async def test_a_rollout_writes_only_to_the_devices_that_a_machine_lists(
     )
     (tmp_path / "rules.toml").write_text(RULES)
     (tmp_path / "gateway.toml").write_text(HEAD + READS)
-    await mesh.command(f"apply {tmp_path}/rules.toml")
+    await mesh.command(f"rules apply {tmp_path}/rules.toml")
     (tmp_path / "gateway.toml").write_text(HEAD + WRITES)
-    applied = await mesh.command(f"apply {tmp_path}/rules.toml", check=False)
+    applied = await mesh.command(f"rules apply {tmp_path}/rules.toml", check=False)
     assert "rejected: site-1" in applied.out and "--allow-write" in applied.out
     for site, written in (("site-1", []), ("site-2", [("limit", 999)])):
         await mesh.command(f"route publish {site}/line/setpoint --key limit 999", check=False)

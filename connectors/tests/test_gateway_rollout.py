@@ -112,18 +112,18 @@ def fleet(mesh: SimulatedMesh, tmp_path: Path) -> Fleet:
 async def test_one_file_reaches_every_site_and_rolls_back(mesh: SimulatedMesh, fleet: Fleet) -> None:
     await fleet.start("site-1", "site-2")
     assert "no role assigns a gateway file to site-1" in " ".join((await mesh.status()).warnings)
-    code, said = await fleet.run("apply")
+    code, said = await fleet.run("rules apply")
     assert (code, "running: site-1, site-2" in said) == (0, True), said
     assert [await fleet.scaled(name) for name in ("site-1", "site-2")] == [2.0, 3.0]
     assert "revision 1" in (await mesh.command("status")).out
 
     with mesh.disconnect("site-2"):
         await mesh.advance("3m")
-        code, said = await fleet.run("plan", PLUS_ONE)
+        code, said = await fleet.run("rules plan", PLUS_ONE)
         assert code == 0
         assert '+scale = { use = "compute", config.expression = "value * ${factor} + 1" }' in said
         assert "would accept: site-1\nunchecked: site-2\n  offline" in said
-        await fleet.run("apply", PLUS_ONE)
+        await fleet.run("rules apply", PLUS_ONE)
         assert await fleet.members() == {"site-1": ("running", 2), "site-2": ("pending", 1)}
         mesh.cut_power("site-2")
         await mesh.restart("site-2")
@@ -136,7 +136,7 @@ async def test_one_file_reaches_every_site_and_rolls_back(mesh: SimulatedMesh, f
     assert await fleet.scaled("site-2") == 4.0
 
     earlier = fleet.folder / "earlier"
-    await mesh.command(f"export --revision 1 --to {earlier}")
+    await mesh.command(f"rules export --revision 1 --to {earlier}")
     await mesh.apply(earlier / "rules.toml")
     await fleet.start("site-3")
     await mesh.advance("2s")
@@ -149,10 +149,10 @@ async def test_apply_says_that_a_gateway_which_has_just_gone_offline_does_not_re
     mesh: SimulatedMesh, fleet: Fleet
 ) -> None:
     await fleet.start("site-1")
-    await fleet.run("apply")
+    await fleet.run("rules apply")
     await mesh.advance("2m")
     with mesh.disconnect("site-1"):
-        code, said = await fleet.run("apply --wait 5s", PLUS_ONE)
+        code, said = await fleet.run("rules apply --wait 5s", PLUS_ONE)
     assert (code, "unconfirmed: site-1\n  does not respond" in said) == (1, True), said
 
 
@@ -162,7 +162,7 @@ async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
 ) -> None:
     mesh.allow_failures()
     await fleet.start("site-1")
-    await fleet.run("apply")
+    await fleet.run("rules apply")
     node = mesh.node("site-1")
     as_text = FILE.replace('scaled", schema = "float"', 'scaled", schema = "str"')
     mistakes = {
@@ -177,10 +177,10 @@ async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
         "office/line/scaled": FILE.replace("{self}/line/scaled", "office/line/scaled"),
     }
     for reason, file in mistakes.items():
-        code, said = await fleet.run("plan --json", file)
+        code, said = await fleet.run("rules plan --json", file)
         [outcome] = json.loads(said)["gateways"]
         assert (code, outcome["outcome"], reason in str(outcome["details"])) == (1, "rejected", True), said
-        code, said = await fleet.run("apply", file)
+        code, said = await fleet.run("rules apply", file)
         assert (code, "rejected: site-1" in said) == (1, True), said
         assert await fleet.members() == {"site-1": ("rejected", 1)}
         assert await fleet.scaled("site-1") == 2.0
@@ -190,7 +190,7 @@ async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
     # The permission and the file that needs it arrive in one revision.
     rules = RULES.replace("[roles.site]", '[roles.site]\npublishes = ["office/line/scaled"]')
     file = mistakes["office/line/scaled"].replace('of = "scaled"', 'of = "raw"')
-    for command in ("plan", "apply"):
+    for command in ("rules plan", "rules apply"):
         code, said = await fleet.run(command, file, rules)
         assert code == 0, said
     assert not (await mesh.status()).problems
@@ -199,7 +199,7 @@ async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
 @pytest.mark.mesh(rules="")
 async def test_only_a_machine_that_has_opted_in_runs_a_file(mesh: SimulatedMesh, fleet: Fleet) -> None:
     await mesh.start("site-1")
-    for command in ("plan", "apply"):
+    for command in ("rules plan", "rules apply"):
         assert "not started with --app gateway: site-1" in (await fleet.run(command))[1]
     assert "do not run the gateway file of their role: site-1" in " ".join((await mesh.status()).warnings)
 
@@ -214,9 +214,9 @@ async def test_a_member_cannot_forge_replay_or_read_a_file(mesh: SimulatedMesh, 
         assert files is not None
         return files
 
-    await fleet.run("apply --wait 0")
+    await fleet.run("rules apply --wait 0")
     older = await fetch()
-    await fleet.run("apply --wait 0", PLUS_ONE)
+    await fleet.run("rules apply --wait 0", PLUS_ONE)
     newer = await fetch()
     await mesh.advance("5s")
     victim = mesh.node("site-1")
@@ -247,14 +247,14 @@ def stolen_files(revision: int) -> GatewayFiles:
 @pytest.mark.mesh(rules="")
 async def test_a_file_that_the_policy_does_not_list_is_rejected(mesh: SimulatedMesh, fleet: Fleet) -> None:
     await fleet.start("site-1")
-    await fleet.run("apply")
+    await fleet.run("rules apply")
     with mock.patch.object(RulesLog, "gateway_of", return_value=stolen_files(1)):
         await mesh.restart("site-1")
         await mesh.advance("15s")
         assert await fleet.scaled("site-1") == 2.0
         assert await fleet.members() == {"site-1": ("rejected", 1)} and await fleet.is_ready("site-1")
         assert "the policy does not assign these files" in " ".join((await mesh.status()).problems)
-    code, said = await fleet.run("apply", PLUS_ONE)
+    code, said = await fleet.run("rules apply", PLUS_ONE)
     assert (code, await fleet.scaled("site-1")) == (0, 3.0), said
     assert not (await mesh.status()).problems
 
@@ -264,16 +264,16 @@ async def test_a_site_follows_the_rules_again_after_a_stolen_voter_is_removed(
     mesh: SimulatedMesh, fleet: Fleet
 ) -> None:
     await fleet.start("site-1")
-    await fleet.run("apply")
+    await fleet.run("rules apply")
     voters = json.loads((await mesh.command("voter ls --json")).out)["voters"]
     leader = next(row["name"] for row in voters if row["role"] == "leader")
     # A leader can have the other voters sign the digest of any file.
     with mock.patch.object(RulesLog, "gateways", {"site": stolen_files(2**40)}):
-        await fleet.run("apply", PLUS_ONE)
+        await fleet.run("rules apply", PLUS_ONE)
         assert await fleet.scaled("site-1") == 666.0
         mesh.kill(leader)
     await mesh.advance("10s")
-    await mesh.command(f"voter remove {leader} --key-file {mesh.root_key}")
+    await mesh.command(f"voter rm {leader} --key-file {mesh.root_key}")
     await mesh.advance("15s")
     assert await fleet.members() == {"site-1": ("running", 2)}
     assert await fleet.scaled("site-1") == 3.0
@@ -301,12 +301,12 @@ async def test_a_file_of_the_machine_needs_a_permission_and_one_of_the_rules_doe
         (Path(cli.__file__).with_name("gateway_template") / "tags.csv.txt").read_text()
     )
     await fleet.start("site-1")
-    code, said = await fleet.run("apply", MODBUS)
+    code, said = await fleet.run("rules apply", MODBUS)
     assert (code, "--allow-files" in said) == (1, True), said
     assert not await fleet.is_ready("site-1")
     rules = RULES.replace('"gateway.toml"', '["gateway.toml", "tags.csv"]')
     # Together, the files are almost as large as they may be.
-    code, said = await fleet.run("apply", MODBUS + "#" * 250_000, rules)
+    code, said = await fleet.run("rules apply", MODBUS + "#" * 250_000, rules)
     assert code == 0, said
     assert await fleet.is_ready("site-1")
     (fleet.folder / "tags.csv").unlink()

@@ -87,7 +87,7 @@ async def start_recorder(mesh: SimulatedMesh, folder: Path, text: str = RECORDER
 async def apply(mesh: SimulatedMesh, folder: Path, text: str, rules: str = RULES) -> str:
     (folder / "line.toml").write_text(text)
     (folder / "rules.toml").write_text(rules)
-    return (await mesh.command(f"apply {folder}/rules.toml", check=False)).out
+    return (await mesh.command(f"rules apply {folder}/rules.toml", check=False)).out
 
 
 async def status(mesh: SimulatedMesh) -> str:

@@ -57,7 +57,7 @@ class Release(Centre):
     def apply(self, files: Path) -> None:
         for name in ("rules.toml", "gateway.toml"):
             run("kubectl", "cp", files / name, f"water-meshfold-voters-0:/tmp/{name}")
-        self.meshfold("apply", "/tmp/rules.toml")
+        self.meshfold("rules", "apply", "/tmp/rules.toml")
 
     def link_token(self, site: str) -> str:
         self.meshfold("link", "invite", site, "--out=/tmp/link.token")

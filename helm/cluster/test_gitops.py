@@ -133,8 +133,8 @@ class Plant:
     def start_gateway(self) -> None:
         Path("site/logger").mkdir(parents=True)
         Path("site/site.toml").write_text('[allow]\nfiles = ["logger"]\n')
-        environ = os.environ | {"MESHFOLD_JOIN_TOKEN": meshfold("invite", "site-1")["token"]}
-        options = ("--dir=node", "--app=gateway", "--config=site.toml")
+        environ = os.environ | {"MESHFOLD_JOIN_TOKEN": meshfold("node", "invite", "site-1")["token"]}
+        options = ("--state-dir=node", "--app=gateway", "--config=site.toml")
         command = [sys.executable, "-m", "meshfold", "node", "run", *options]
         gateway = self._stack.enter_context(subprocess.Popen(command, cwd="site", env=environ))
         self._stack.callback(gateway.kill)

@@ -158,7 +158,7 @@ def nothing_lost() -> Iterator[None]:
     yield
     after = flowing()
     assert (after["missing"], after["repeated"]) == (before["missing"], 0)
-    assert eventually(lambda: meshfold("audit", "flow"))["unexplained"] == 0
+    assert eventually(lambda: meshfold("status", "--flow"))["unexplained"] == 0
 
 
 def uninstall(*options: str) -> None:
@@ -205,7 +205,7 @@ def test_the_first_install_has_three_voters_and_two_kinds_of_workers() -> None:
     # Producer and reader of this at-most-once route start in any order.
     # The mesh must have counted what the reader missed.
     missing = flowing()["missing"]
-    rows = eventually(lambda: meshfold("audit", "flow"))["routes"]
+    rows = eventually(lambda: meshfold("status", "--flow"))["routes"]
     assert missing <= sum(sum(row["dropped"].values()) for row in rows), rows
 
 

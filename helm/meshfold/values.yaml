@@ -58,7 +58,7 @@ links:
 broker:
   # -- URL of your NATS server, or several URLs separated by commas. Empty: the chart installs NATS.
   url: ""
-  # -- URL at which machines outside the cluster reach NATS. `meshfold invite` writes it into tokens, and the hook adds its host to the servers' certificate.
+  # -- URL at which machines outside the cluster reach NATS. `meshfold node invite` writes it into tokens, and the hook adds its host to the servers' certificate.
   externalUrl: ""
   auth:
     # -- How nodes log in to the NATS server: `mesh`, `creds`, `token`, `user`, `nkey`, or `none` (only with `dev.enabled`). For `mesh`, the server must use the accounts of the mesh. Empty: `token` if `existingSecret` is set, else `mesh`.
@@ -248,7 +248,7 @@ workerDefaults:
   # -- Labels of the workers' pods.
   podLabels: {}
 
-# -- Settings of every node: the table `[node]` of meshfold.toml. `meshfold schema` prints all settings.
+# -- Settings of every node: the table `[node]` of meshfold.toml. `meshfold node schema` prints all settings.
 config: {log_level: info, log_format: json}
 
 health:

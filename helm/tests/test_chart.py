@@ -348,7 +348,7 @@ def test_a_node_takes_the_settings_that_are_rendered(chart: Chart, tmp_path: Pat
     for spec in node_pods(objects):
         environ = {one["name"]: one.get("value", "elsewhere") for one in spec["containers"][0]["env"]}
         found = load_settings(file, environ=environ)
-        assert found.dir == "/var/lib/meshfold/node"
+        assert found.state_dir == "/var/lib/meshfold/node"
         assert found.health_listen == "0.0.0.0:8080"
         assert found.log_format == "json"
 
@@ -494,7 +494,7 @@ def test_each_login_reaches_the_node_and_no_other_does(
 def test_the_notes_say_what_to_do_next_and_what_is_weak(chart: Chart) -> None:
     notes = chart.notes(FULL)
     assert f"helm test {RELEASE} --namespace plant" in notes
-    assert "meshfold invite NAME" in notes
+    assert "meshfold node invite NAME" in notes
     assert "has one voter" in chart.notes()
     mesh_logins = {"voters": {"replicas": 3}, "broker": {"auth": {"method": "mesh"}}}
     assert "nats-server.conf" in chart.notes(mesh_logins)

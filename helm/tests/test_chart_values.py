@@ -75,7 +75,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
         "'/workerDefaults': additional properties 'autoscale' not allowed",
     ),
     ({"config": {"log_levle": "info"}}, "'/config': additional properties 'log_levle' not allowed"),
-    ({"config": {"dir": "/elsewhere"}}, "'/config': additional properties 'dir' not allowed"),
+    ({"config": {"state_dir": "/elsewhere"}}, "'/config': additional properties 'state_dir' not allowed"),
     ({"networkPolicy": {"enabled": "yes"}}, "'/networkPolicy/enabled': got string, want boolean"),
     ({"otel": {"protocol": "http"}}, "'/otel/protocol': value must be one of"),
     ({"workerDefaults": {"app": "rm -rf"}}, "'/workerDefaults/app': 'rm -rf' does not match pattern"),

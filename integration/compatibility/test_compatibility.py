@@ -58,9 +58,10 @@ def test_the_files_of_level_2_are_refused_and_left_untouched(tmp_path: Path) -> 
     nodes = [context.parent for context in tmp_path.glob("*/*/context.json")]
     assert len(nodes) > 4
     commands = [
-        f"restore {site / 'hub.backup'} --dir {site / 'restored'} --key-file {site / 'root.key'} --yes",
-        f"backup {site / 'new.backup'} --dir {site / 'hub'}",
-        f"recover {site / 'hub'} --recover-to 0",
+        f"voter restore {site / 'hub.backup'} --state-dir {site / 'restored'}"
+        f" --key-file {site / 'root.key'} --yes",
+        f"voter backup {site / 'new.backup'} --state-dir {site / 'hub'}",
+        f"voter recover {site / 'hub'} --recover-to 0",
     ]
     for opener in (
         *(partial(mf.Node.open, node.name, context=node / "context.json") for node in nodes),
@@ -75,7 +76,7 @@ def test_the_files_of_level_2_are_refused_and_left_untouched(tmp_path: Path) -> 
 def test_the_plant_continues_where_it_has_crashed(release: Path) -> None:
     async def test(mesh: SavedMesh) -> None:
         await mesh.start("hub")
-        assert plant.RULES.strip() in (await mesh.command("export")).out
+        assert plant.RULES.strip() in (await mesh.command("rules export")).out
         app = Panel()
         worker, panel = await mesh.start(plant.worker_app, ("panel", app))
         assert await stored(panel, plant.weights) == weights_of(1, 2, 3, 4, 5)
@@ -140,9 +141,11 @@ def test_a_backup_replaces_the_lost_voter(release: Path) -> None:
     async def test(mesh: SavedMesh) -> None:
         shutil.rmtree(mesh.folder("hub"))
         backup = mesh.root_key.with_name("hub.backup")
-        await mesh.command(f"restore {backup} --dir {mesh.folder('hub')} --key-file {mesh.root_key} --yes")
+        await mesh.command(
+            f"voter restore {backup} --state-dir {mesh.folder('hub')} --key-file {mesh.root_key} --yes"
+        )
         await mesh.start("hub")
-        assert plant.RULES.strip() in (await mesh.command("export")).out
+        assert plant.RULES.strip() in (await mesh.command("rules export")).out
         # The operator gets the keys from the restored voter.
         async with mf.Node.open("operator", state_dir=mesh.folder("hub")) as operator:
             assert await stored(operator, plant.weights) == weights_of(1, 2, 3, 4, 5)

@@ -27,15 +27,15 @@ VOTERS = ("a", "b", "c")
 #: They change nothing. They are run for their requests and answers.
 COMMANDS = (
     "status",
-    "doctor",
-    "export",
-    "expiry",
+    "status --checks",
+    "rules export",
+    "status --expiry",
     "node ls",
     "voter ls",
     "grant ls",
     "route ls",
     "route latest sensor/scale/limits",
-    "audit flow",
+    "status --flow",
     "store usage",
     "consumer ls",
     "consumer show show",
@@ -93,7 +93,7 @@ async def live_and_crash(mesh: SimulatedMesh) -> bytes:
     await weigh(mesh, sensor, 4, 5)
     folder = mesh.root_key.parent
     await write_local_stores(folder, panel)
-    await mesh.command(f"backup {folder / 'hub.backup'} --dir {mesh.folder('hub')}")
+    await mesh.command(f"voter backup {folder / 'hub.backup'} --state-dir {mesh.folder('hub')}")
     mesh.disconnect(sensor)
     await weigh(mesh, sensor, 6, 7)
     for name in ("sensor", "worker", "panel", "link-1", "hub"):

@@ -153,7 +153,7 @@ class ContainerMesh:
         self.hub = self.node("hub", hub)
         self.hub.with_env("MESHFOLD_READ", read)
         self._up(self.hub, "runs in mesh")
-        token = self.hub.meshfold("invite", "edge")["token"]
+        token = self.hub.meshfold("node", "invite", "edge")["token"]
         self.edge = self.node("edge", edge)
         self.edge.with_env("MESHFOLD_JOIN_TOKEN", token)
         self._up(self.edge, "runs in mesh")

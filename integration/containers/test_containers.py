@@ -41,7 +41,7 @@ def rows(mesh: ContainerMesh) -> dict[str, dict[str, Any]]:
 
     No route may have unexplained losses.
     """
-    code, document, errors = mesh.hub.ask("audit", "flow")
+    code, document, errors = mesh.hub.ask("status", "--flow")
     assert code == 0, errors or document
     assert document["unexplained"] == 0
     found = [row for row in document["routes"] if row["route"] == ROUTE and row["reader"] == "hub"]
@@ -60,7 +60,7 @@ def settle(mesh: ContainerMesh, until: Until) -> dict[str, dict[str, Any]]:
     """Stop the edge node, and wait until the hub has counted everything that it reported at its end."""
     # Buffered events can arrive before the connection works in both directions.
     # Without it, the node cannot report its end.
-    until(lambda: mesh.hub.ask("audit", "flow")[0] == 0, "every node to answer")
+    until(lambda: mesh.hub.ask("status", "--flow")[0] == 0, "every node to answer")
     assert mesh.edge.end() == 0, mesh.edge.text()
     last_life, last = next(reversed(published(mesh).items()))
 
@@ -124,7 +124,7 @@ def test_three_containers_give_the_sealed_routes_that_up_gives_on_one_machine(
         mesh.start(hub="reader", edge="sampler", read=",".join(r.text for r in routes.values()))
 
         def delivered() -> dict[str, int]:
-            code, document, errors = mesh.hub.ask("audit", "flow")
+            code, document, errors = mesh.hub.ask("status", "--flow")
             assert code == 0, errors or document
             assert document["unexplained"] == 0
             return {row["route"]: row["delivered"] for row in document["routes"] if row["reader"] == "hub"}
@@ -207,7 +207,7 @@ def test_the_broker_holds_no_part_of_the_mesh_but_its_configuration(containers: 
 def test_a_used_token_lets_nobody_else_in(containers: ContainerMesh) -> None:
     token = containers.edge.env["MESHFOLD_JOIN_TOKEN"]
     thief = containers.hub.get_wrapped_container().exec_run(
-        ["meshfold", "join", "--dir", "/tmp/thief"], environment={"MESHFOLD_JOIN_TOKEN": token}
+        ["meshfold", "node", "join", "--state-dir", "/tmp/thief"], environment={"MESHFOLD_JOIN_TOKEN": token}
     )
     assert thief.exit_code == 2, thief.output
     assert b"used by another request" in thief.output

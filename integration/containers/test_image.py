@@ -53,7 +53,9 @@ def test_it_has_a_bill_of_materials(engine: Any) -> None:
 
 
 def test_any_user_can_create_a_mesh_and_start_a_server(engine: Any) -> None:
-    script = "meshfold init --dir node --key-file root.key; nats-server -t -c node/nats-server.conf 2>&1"
+    script = (
+        "meshfold init --state-dir node --key-file root.key; nats-server -t -c node/nats-server.conf 2>&1"
+    )
     assert "is valid" in shell(engine, script)
 
 

@@ -58,7 +58,7 @@ class ProcessMesh(Centre):
         self._folder = folder
         self._stack = stack
         self._hub = Machine(folder / "hub")
-        self._hub.ask("init", "--dir", "node", "--mesh", folder.name, "--key-file", "root.key")
+        self._hub.ask("init", "--state-dir", "node", "--mesh", folder.name, "--key-file", "root.key")
         lines = (self._hub.folder / "node" / "nats-server.conf").read_text().splitlines()
         server = Server(folder / "nats", "\n".join(line for line in lines if not line.startswith("listen")))
         stack.callback(server.kill)
@@ -75,7 +75,7 @@ class ProcessMesh(Centre):
         return done.stdout
 
     def apply(self, files: Path) -> None:
-        self.meshfold("apply", str(files / "rules.toml"))
+        self.meshfold("rules", "apply", str(files / "rules.toml"))
 
     def link_token(self, site: str) -> str:
         self.meshfold("link", "invite", site, "--out", "link.token")
@@ -121,11 +121,11 @@ class NodeProcess:
         """Start a new node, which is named after the folder of its machine."""
         token = machine.folder / "token"
         token.touch(0o600)
-        token.write_text(mesh.meshfold("invite", machine.folder.name))
+        token.write_text(mesh.meshfold("node", "invite", machine.folder.name))
         return cls(machine, "--token-file", "token", *options)
 
     def start(self) -> None:
-        self.process = self.machine.start_meshfold("node", "run", "--dir", "node", *self._options)
+        self.process = self.machine.start_meshfold("node", "run", "--state-dir", "node", *self._options)
 
     def kill(self) -> None:
         assert self.process.poll() is None, self.machine.logs()

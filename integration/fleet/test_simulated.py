@@ -63,8 +63,8 @@ class Fleet:
     async def roll_out(self) -> None:
         files.add_a_field(self.folder)
         for site in (self.mesh, self.island):
-            (self.folder / "next.toml").write_text((await site.command("export")).out)
-            await site.command(f"apply {self.folder / 'next.toml'}")
+            (self.folder / "next.toml").write_text((await site.command("rules export")).out)
+            await site.command(f"rules apply {self.folder / 'next.toml'}")
 
     def events(self, *sinks: str) -> list[mf.Event[Any]]:
         return [event for sink in sinks for event in self.recorder.sink(f"{sink}-rows").events]

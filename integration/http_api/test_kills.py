@@ -98,6 +98,7 @@ async def replace(machines: Machines, server: ServerProcess, name: str) -> None:
         sys.executable,
         "-m",
         "meshfold",
+        "node",
         "api",
         f"--context={folder}/context.json",
         f"--listen=127.0.0.1:{server.port}",

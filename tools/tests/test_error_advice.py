@@ -1,7 +1,7 @@
 """Every command, option, attribute and parameter that a message recommends exists.
 
 The check is static, so it also covers the errors that no test raises. It reads the string literals of all
-packages, except docstrings.
+packages, except docstrings. Commands are also checked in docstrings, documents, scripts and the chart.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import ast
 import functools
 import pkgutil
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,12 @@ pytestmark = pytest.mark.slow
 VALUE = "§"
 #: A command in backticks, or after a colon or a verb. It ends at punctuation.
 COMMAND = re.compile(r"(?:`|: +|\brun |\bwith )meshfold ((?:[^`;,:#()\n.]|\.(?=\S))+)")
+#: A command in a document: in backticks, after a prompt or in an example, or at the start of a line.
+DOCUMENTED = re.compile(r"(?:`|[$#] |\$\(|Example: | -- |^ *)meshfold ((?:[^`;|#()<>&\n])+)", re.MULTILINE)
+#: These name the commands of earlier releases.
+HISTORY = ("CHANGELOG.md", "integration/compatibility/")
+#: An option that is handled before the commands, and a label of the wire protocol.
+OTHER = ("--version", "tunnel 1")
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z](?![\w§-])")
 DOTTED = re.compile(r"(?<![\w./§$-])[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)+")
 PARAMETER = re.compile(r"(?<![\w./§$?&-])([a-z_]+)=(?!=)")
@@ -194,11 +201,29 @@ def test_every_name_in_a_message_exists() -> None:
     assert len(sources()) > 500
 
 
+def test_every_command_in_a_document_exists() -> None:
+    patterns = ("*.md", "*.txt", "*.toml", "*.yaml", "*.sh", "*.js", "examples/*.py", "*/python/*.py")
+    names = subprocess.check_output(
+        ["git", "ls-files", *patterns], cwd=public_objects.ROOT, text=True
+    ).split()
+    found = [
+        (name, words)
+        for name in names
+        if not name.startswith(HISTORY)
+        for words in DOCUMENTED.findall((public_objects.ROOT / name).read_text("utf-8"))
+    ]
+    unknown = [
+        f"{name}: meshfold {words}" for name, words in found if not (words in OTHER or is_command(words))
+    ]
+    assert not unknown, "\n".join(unknown)
+    assert len(found) > 500
+
+
 @pytest.mark.parametrize(
     ("wrong", "right"),
     [
         ("run `meshfold consumer replay {name}`", "run `meshfold consumer seek {name}`"),
-        ("start it: meshfold node run --yes", "start it: meshfold node run --dir {folder}"),
+        ("start it: meshfold node run --yes", "start it: meshfold node run --state-dir {folder}"),
         ("meshfold voter promote NAME", "meshfold voter add NAME"),
         ("pass --no-such-option", "pass --key-file"),
         ("call graph.open_payload(event)", "call graph.payloads.open(event)"),

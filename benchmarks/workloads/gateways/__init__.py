@@ -97,9 +97,11 @@ def _daily_mb(warm_s: int, seconds: int, *, is_ours: bool) -> float:
         if is_ours:
             bench.mesh()
             (bench.folder / "rules.toml").write_text(SITE_RULES)
-            _command(bench, "apply rules.toml")
-            (bench.folder / "token").write_text(json.loads(_command(bench, "invite gateway --json"))["token"])
-            _command(bench, "join --token-file token --dir site")
+            _command(bench, "rules apply rules.toml")
+            (bench.folder / "token").write_text(
+                json.loads(_command(bench, "node invite gateway --json"))["token"]
+            )
+            _command(bench, "node join --token-file token --state-dir site")
         bench.program("gateway", [*_OURS, "--context=site/context.json"] if is_ours else _THEIRS)
         plant.call("run_modbus", 2, warm_s)
         with bench.measuring(f"site-{'meshfold' if is_ours else 'telegraf'}") as usage:

@@ -230,8 +230,8 @@ class LogStore:
             end,
             f"is damaged at byte {end}, before the end of the acknowledged entries at byte {acked}",
             (
-                f"restore the file, or discard everything after the damage: meshfold recover {self._folder}"
-                f" --recover-to {end}"
+                f"restore the file, or discard everything after the damage: meshfold voter recover"
+                f" {self._folder} --recover-to {end}"
             ),
         )
 
@@ -248,8 +248,8 @@ class LogStore:
                 0,
                 "is lost or damaged, so it is unknown which entries were acknowledged",
                 (
-                    f"restore the file, or accept the entries in the log: meshfold recover {self._folder}"
-                    f" --recover-to {end}"
+                    f"restore the file, or accept the entries in the log: meshfold voter recover"
+                    f" {self._folder} --recover-to {end}"
                 ),
             )
 

@@ -44,9 +44,9 @@ def start_centre(programs: Programs) -> None:
 
 def start_node(programs: Programs, name: str, *options: object) -> None:
     token = programs.folder / f"{name}.token"
-    programs.run("meshfold", "invite", name, "--out", token, site="water")
+    programs.run("meshfold", "node", "invite", name, "--out", token, site="water")
     state = programs.folder / name / "state"
-    programs.start(name, "meshfold", "node", "run", "--dir", state, "--token-file", token, *options)
+    programs.start(name, "meshfold", "node", "run", "--state-dir", state, "--token-file", token, *options)
 
 
 def start_stations(programs: Programs, loggers: Loggers) -> None:

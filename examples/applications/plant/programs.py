@@ -74,11 +74,11 @@ class Programs(contextlib.ExitStack):
         folder = self.folder / site
         url = f"nats://127.0.0.1:{port}"
         key = self.folder / f"{site}.key"
-        self.run("meshfold", "init", "--mesh", site, "--dir", folder, "--nats", url, "--key-file", key)
+        self.run("meshfold", "init", "--mesh", site, "--state-dir", folder, "--nats", url, "--key-file", key)
         config = folder / "nats-server.conf"
         self.start(f"{site}-nats", "nats-server", "-c", config, "-a", "127.0.0.1", "-p", port, port=port)
-        self.start(f"{site}-hub", "meshfold", "node", "run", "--dir", folder)
-        self.run("meshfold", "apply", rules, site=site, attempts=10)
+        self.start(f"{site}-hub", "meshfold", "node", "run", "--state-dir", folder)
+        self.run("meshfold", "rules", "apply", rules, site=site, attempts=10)
 
     def stop(self, name: str) -> None:
         stop(self._running.pop(name))

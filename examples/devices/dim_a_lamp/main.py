@@ -46,5 +46,7 @@ async def main() -> None:
 
 folder = tempfile.TemporaryDirectory()
 with folder, LocalMesh(Path(folder.name), name="home") as mesh, mesh.node("hub"):
-    subprocess.run(["meshfold", "apply", RULES, "--context", "home"], check=True, stdout=subprocess.PIPE)
+    subprocess.run(
+        ["meshfold", "rules", "apply", RULES, "--context", "home"], check=True, stdout=subprocess.PIPE
+    )
     asyncio.run(main())

@@ -22,7 +22,9 @@ def serve(name: str) -> None:
 if __name__ == "__main__":
     folder = tempfile.TemporaryDirectory()
     with folder, LocalMesh(Path(folder.name), name="kiln") as mesh, mesh.node("hub") as hub:
-        subprocess.run(["meshfold", "apply", RULES, "--context", "kiln"], check=True, stdout=subprocess.PIPE)
+        subprocess.run(
+            ["meshfold", "rules", "apply", RULES, "--context", "kiln"], check=True, stdout=subprocess.PIPE
+        )
         results = hub.stream(averages).blocking()
         for name, values in (("a", [10.0, 20.0]), ("b", [30.0, 40.0])):
             process = multiprocessing.get_context("spawn").Process(target=serve, args=(name,), daemon=True)

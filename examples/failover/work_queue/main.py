@@ -38,5 +38,7 @@ async def main(hub: mf.Node) -> None:
 
 folder = tempfile.TemporaryDirectory()
 with folder, LocalMesh(Path(folder.name), name="queue") as mesh, mesh.node("hub") as hub:
-    subprocess.run(["meshfold", "apply", RULES, "--context", "queue"], check=True, stdout=subprocess.PIPE)
+    subprocess.run(
+        ["meshfold", "rules", "apply", RULES, "--context", "queue"], check=True, stdout=subprocess.PIPE
+    )
     asyncio.run(main(hub))

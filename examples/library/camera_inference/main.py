@@ -30,7 +30,7 @@ def main(source: str, folder: Path) -> None:
     write_model(model)
     build = partial(classify, model=model, labels=class_names())
     with LocalMesh(folder / "mesh", name="camera") as mesh, mesh.node("hub"):
-        subprocess.check_output(["meshfold", "apply", RULES, "--context", "camera"])
+        subprocess.check_output(["meshfold", "rules", "apply", RULES, "--context", "camera"])
         with mesh.node("gate", granted=False) as gate:
             shared = gate.share(frames).ready().result()
             with camera(gate, source) as net, gate.graph.stream(frames) as announced:

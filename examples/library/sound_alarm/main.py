@@ -35,7 +35,9 @@ def main(path: Path, folder: Path) -> None:
     blocks = read(path)
     halves = {"a": blocks[: len(blocks) // 2], "b": blocks[len(blocks) // 2 :]}
     with mf.Graph() as alone, LocalMesh(folder, name="hall") as mesh, mesh.node("hub") as hub:
-        subprocess.run(["meshfold", "apply", RULES, "--context", "hall"], check=True, stdout=subprocess.PIPE)
+        subprocess.run(
+            ["meshfold", "rules", "apply", RULES, "--context", "hall"], check=True, stdout=subprocess.PIPE
+        )
         # A graph that never fails shows what the gateways should report.
         watch(alone)
         expected = {output: alone.stream(output) for output in (powers, loud)}

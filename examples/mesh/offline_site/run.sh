@@ -21,7 +21,7 @@ sends = ["engine/>"]
 budget = "20MB/day"
 offline_max = "2d"
 RULES
-for site in harbour ship; do at $site meshfold apply "$folder/$site.toml" >/dev/null; done
+for site in harbour ship; do at $site meshfold rules apply "$folder/$site.toml" >/dev/null; done
 at harbour meshfold link invite ships --out "$folder/token" >/dev/null
 at ship meshfold link join --token-file "$folder/token" >/dev/null
 for site in harbour ship; do meshfold link run --context "$folder/$site/context.json" 2>/dev/null & done

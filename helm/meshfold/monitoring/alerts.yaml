@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} has no working connection to the broker"
-          description: Its own heartbeats do not come back. Check the NATS server, then run `meshfold doctor`.
+          description: Its own heartbeats do not come back. Check the NATS server, then run `meshfold status --checks`.
       - alert: MeshfoldNoLeader
         expr: sum by (group) (meshfold_consensus_is_leader{group="control"}) == 0 or absent(meshfold_consensus_is_leader{group="control"})
         for: 30s
@@ -69,7 +69,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "events of {{ $labels.route }} are lost at {{ $labels.node }} ({{ $labels.reason }})"
-          description: "`meshfold audit flow` shows where."
+          description: "`meshfold status --flow` shows where."
       - alert: MeshfoldConsumerMissesEvents
         # A consumer misses events while it is down, so its series can begin with the new count.
         expr: >-
@@ -105,7 +105,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a credential at {{ $labels.node }} expires within a week ({{ $labels.kind }})"
-          description: Run `meshfold invite` for a join token. Issuers and identities are renewed when a majority of the voters runs.
+          description: Run `meshfold node invite` for a join token. Issuers and identities are renewed when a majority of the voters runs.
       - alert: MeshfoldMemberSilent
         expr: meshfold_members{state="silent"} > 0
         for: 5m

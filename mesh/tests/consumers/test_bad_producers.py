@@ -66,7 +66,7 @@ class ListSink(list[float]):
 
 
 async def dropped(mesh: SimulatedMesh) -> Counter[str]:
-    rows = (await mesh.command("audit flow --json", check=False)).json["routes"]
+    rows = (await mesh.command("status --flow --json", check=False)).json["routes"]
     return sum((Counter(row["dropped"]) for row in rows), Counter[str]())
 
 
@@ -138,7 +138,7 @@ async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_other
     await mesh.advance(10)
     assert sorted(handled) == [1, 2]
     assert await dropped(mesh) == {"schema": 15}
-    rows = (await mesh.command("audit flow --json")).json["routes"]
+    rows = (await mesh.command("status --flow --json")).json["routes"]
     assert sum(row["dead_letters"] for row in rows) == 5
 
     mesh.kill("tracker")

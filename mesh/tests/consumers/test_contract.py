@@ -3,7 +3,7 @@
 `consumer_kinds.py` has the kinds.
 
 1. Each event is pending, done, a dead letter, or counted as missed.
-   `consumer ls`, `status` and `audit flow` agree.
+   `consumer ls`, `status` and `status --flow` agree.
 2. Offset, state, dead letters and outputs change in one checkpoint, and outputs leave only after it.
 3. `Retry` and `Rejected` mean the same everywhere.
    A failed attempt leaves no trace, so a retry or a redrive counts once.

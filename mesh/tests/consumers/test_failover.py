@@ -432,7 +432,7 @@ async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
         async with asyncio.timeout(2 * WAIT_S):
             while "no node is known to run line/totals/main" not in (problem := await problems()):
                 pass
-        doctor = await command(mesh, "doctor")
+        doctor = await command(mesh, "status", "--checks")
         assert doctor.code == 1 and "no node is known to run" in doctor.out
         assert (await command(mesh, *problem.split("`")[-2].split()[1:])).code == 0
         assert "line/totals" not in await problems()

@@ -103,7 +103,7 @@ class Job:
         return "\n".join((await self.mesh.status()).problems)
 
     async def tracebacks(self) -> str:
-        raised = (await self.mesh.command("exceptions --node worker --json")).json["nodes"]["worker"]
+        raised = (await self.mesh.command("status --exceptions --node worker --json")).json["nodes"]["worker"]
         return "\n".join(failure["traceback"] for failure in raised)
 
     async def redrive(self) -> None:

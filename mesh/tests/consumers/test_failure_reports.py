@@ -1,4 +1,4 @@
-"""What the log, `consumer ls` and `audit flow` show while a consumer fails, and afterwards."""
+"""What the log, `consumer ls` and `status --flow` show while a consumer fails, and afterwards."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_a_dead_letter_is_counted_once_however_often_it_is_redriven(
     await simulated_mesh.advance(2)
     assert job.calls[2] == 2
     assert await job.audited() == {"delivered": 1, "dead": 1}
-    audit = (await simulated_mesh.command("audit flow")).out
+    audit = (await simulated_mesh.command("status --flow")).out
     assert "offered 2 = delivered 1 + dropped 0 + dead letters 1 + pending 0" in audit
 
     job.error = lambda number: None

@@ -396,7 +396,7 @@ async def test_an_error_whose_text_is_not_unicode_makes_a_dead_letter(
     await mesh.advance(10)
     assert (save.counters["handled"], save.counters["dead_letters"]) == (1, 1)
     assert r"caf\udce9.csv" in (await mesh.command("consumer show save")).out
-    await mesh.command("exceptions")
+    await mesh.command("status --exceptions")
 
 
 @pytest.mark.parametrize("option", [{"since": "first"}, {"failover": True}])

@@ -299,4 +299,4 @@ async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_u
     monkeypatch.setattr(GraphRunner, "seek", lambda *_: asyncio.Event().wait())
     await mesh.command("consumer rewind sums --yes")
     assert "its command rewind has been pending" in str((await mesh.status()).warnings)
-    assert "its command rewind has been pending" in (await mesh.command("top")).out
+    assert "its command rewind has been pending" in (await mesh.command("route top")).out

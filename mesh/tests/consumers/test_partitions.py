@@ -60,7 +60,7 @@ async def total(plant: Plant, column: str) -> int:
 
 
 async def dropped(plant: Plant) -> Counter[str]:
-    rows = (await plant.mesh.command("audit flow --json", check=False)).json["routes"]
+    rows = (await plant.mesh.command("status --flow --json", check=False)).json["routes"]
     return sum(
         (Counter(row["dropped"]) for row in rows if row.get("task", "").startswith("sums")), Counter[str]()
     )

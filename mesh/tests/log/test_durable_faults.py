@@ -528,7 +528,7 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
         shown = await run("route", "show", COUNTS.text)
         assert shown["retention"] == {"age_s": 3600, "size_bytes": 256 * MIB, "events": 50}
         assert ("latest" in shown, shown["stored"]["events"]) == (False, 7)
-        (row,) = [one for one in (await run("doctor"))["checks"] if one["name"] == "store"]
+        (row,) = [one for one in (await run("status", "--checks"))["checks"] if one["name"] == "store"]
         assert "sync_interval always" in row["detail"] and not row["warn"]
         assert (await run("route", "purge", COUNTS.text, "--yes"))["events"] == 7
         assert (await api(hub, "INFO"))["state"]["messages"] == 0

@@ -86,14 +86,16 @@ async def test_a_declaration_that_a_backup_lacks_is_not_taken_for_purged(
     await mesh.stop(edge)
     await mesh.command(PURGE)
     backup = mesh.root_key.with_name("hub.backup")
-    await mesh.command(f"backup {backup} --dir {mesh.folder('hub')}")
+    await mesh.command(f"voter backup {backup} --state-dir {mesh.folder('hub')}")
     edge = await mesh.restart("edge")
     await publish(edge, 2)
     await mesh.stop(edge)
     mesh.kill("hub")
     mesh.wipe_broker()
     shutil.rmtree(mesh.folder("hub"))
-    await mesh.command(f"restore {backup} --dir {mesh.folder('hub')} --key-file {mesh.root_key} --yes")
+    await mesh.command(
+        f"voter restore {backup} --state-dir {mesh.folder('hub')} --key-file {mesh.root_key} --yes"
+    )
     await mesh.restart("hub")
     await publish(await mesh.restart("edge"), 3)
     assert await stored(mesh) == [2, 3]

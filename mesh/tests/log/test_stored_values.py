@@ -105,11 +105,11 @@ async def test_commands_show_an_output_without_readers_and_a_reader_without_even
         hub.share(LOAD)
         await a.pipeline("alarm", failover=True, lease=LEASE_S)(watch_load).ready(WAIT_S)
         reader = await hub.read(ALARM).ready(WAIT_S)
-        assert await rows("audit", "flow") == await rows("top") == [("hub", 0)]
+        assert await rows("status", "--flow") == await rows("route", "top") == [("hub", 0)]
         await reader.close()
         hub.graph.publish(LOAD, 99)
         await eventually(lambda: any(row.entries for row in parts_of(a).store.routes.outbox_rows()))
-        assert await rows("top") == [(None, 1)]
+        assert await rows("route", "top") == [(None, 1)]
         assert (
             await command(mesh, "route", "watch", ALARM.text, "--count", "1")
         ).out == f"{ALARM.text} #1 true\n"

@@ -129,7 +129,7 @@ async def test_a_line_that_was_cut_off_is_counted_and_spoils_no_other(tmp_path: 
     (tmp_path / "audit.log").write_bytes(b'{"at_ms":17,"who":"\xff')
     audit.record("gate", "OWN", "a/b/c", False, "no grant")
     await audit.flush()
-    code, document = run_cli("audit", "log", "--file", str(tmp_path / "audit.log"))
+    code, document = run_cli("node", "audit", "--file", str(tmp_path / "audit.log"))
     [log] = document["logs"]
     assert (code, log["unreadable"], [entry["who"] for entry in log["entries"]]) == (1, 1, ["gate"])
 
@@ -171,7 +171,7 @@ def test_the_commands_list_rotate_and_read(mesh: LocalMesh) -> None:
         code, document = run_cli("key", "ls")
         assert code == 0
         assert [row["epoch"] for row in document["epochs"] if row["node"] == FLOW.address] == [1]
-        code, document = run_cli("audit", "log", "--count", "50")
+        code, document = run_cli("node", "audit", "--count", "50")
         assert code == 0
         assert {one["node"] for one in document["logs"]} == {"edge", "hub"}
         code, document = run_cli("grant", "ls")
@@ -303,7 +303,7 @@ async def test_where_a_reader_heard_several_lives_each_line_of_the_accounting_sa
                 await hub.read(FLOW).ready(WAIT_S)
                 edge.graph.publish(FLOW, number)
                 await until(lambda n=number: (e := hub.graph.latest(FLOW)) is not None and e.value == n)
-                lines = (await command(mesh, "audit", "flow")).out.splitlines()
+                lines = (await command(mesh, "status", "--flow")).out.splitlines()
                 assert (", run " in lines[0]) == (number > 0)
     first, second = (line for line in lines if line.startswith("edge/line/flow"))
     assert first.endswith(f"from edge, run {lives[0]} (ended)") and second.endswith(

@@ -31,9 +31,9 @@ def test_a_reserved_name_is_no_voter_and_owns_nothing(name: str) -> None:
 @pytest.mark.mesh(rules='[roles.all]\nleads = ["*"]\n[nodes]\nall = ["*"]')
 async def test_only_a_rule_that_says_so_gives_all_consumers(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    refused = await mesh.command("invite consumers", check=False)
+    refused = await mesh.command("node invite consumers", check=False)
     assert "cannot be named" in refused.err
-    assert "belongs to the mesh" in (await mesh.command("invite operator", check=False)).err
+    assert "belongs to the mesh" in (await mesh.command("node invite operator", check=False)).err
     plain = await mesh.start("plain")
     with pytest.raises(GrantDenied):
         await plain.election(TASK.election).campaign()

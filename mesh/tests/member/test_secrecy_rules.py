@@ -135,7 +135,7 @@ async def test_a_link_carries_only_the_plaintext_that_a_rule_allowed(
     await simulated_mesh.link(ship, routes=["edge/>"])
     edge = await simulated_mesh.start("edge")
     await edge.publish(STORED, "before", until="replicated")
-    rules = (await simulated_mesh.command("export")).out
+    rules = (await simulated_mesh.command("rules export")).out
     await simulated_mesh.apply(f"closed = true\n{rules}")
     await simulated_mesh.advance("5s")
     with monkeypatch.context() as patch:

@@ -27,12 +27,12 @@ def written(tmp_path: Path, data: bytes) -> Path:
 
 def test_options_win_over_variables_and_those_over_the_file(tmp_path: Path) -> None:
     path = written(
-        tmp_path, b'[node]\nname = "file"\ndir = "/file"\nnats = "nats://file:1"\nread = ["a/b/c"]\n'
+        tmp_path, b'[node]\nname = "file"\nstate_dir = "/file"\nnats = "nats://file:1"\nread = ["a/b/c"]\n'
     )
     environ = {"MESHFOLD_NAME": "variable", "NATS_URL": "nats://other:1", "MESHFOLD_NATS": "nats://ours:1"}
-    settings = load_settings(path, environ=environ, options={"name": "option", "dir": None})
+    settings = load_settings(path, environ=environ, options={"name": "option", "state_dir": None})
     assert settings.name == "option"
-    assert settings.dir == "/file"
+    assert settings.state_dir == "/file"
     assert settings.nats == "nats://ours:1"
     assert settings.read == ["a/b/c"]
 
@@ -119,7 +119,7 @@ def test_the_schema_describes_every_setting_and_validates_as_json() -> None:
     schema = json.loads(json.dumps(json_schema()))
     node = schema["$defs"]["NodeSettings"]
     assert node["additionalProperties"] is False
-    assert {"name", "dir", "nats", "read", "health_listen"} <= set(node["properties"])
+    assert {"name", "state_dir", "nats", "read", "health_listen"} <= set(node["properties"])
 
 
 def test_two_logins_at_once_are_refused_and_a_user_needs_a_password(tmp_path: Path) -> None:

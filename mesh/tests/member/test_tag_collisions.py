@@ -43,12 +43,12 @@ async def test_a_key_with_the_tag_of_another_member_cannot_join(
         await mesh.command(f"node {command} edge")
     # The voter no longer has the identity in memory.
     await mesh.restart("hub")
-    await mesh.command(f"invite twin --out {tmp_path / 'token'}")
+    await mesh.command(f"node invite twin --out {tmp_path / 'token'}")
     twin = keys_with(tag, monkeypatch)
     with monkeypatch.context() as patch:
         patch.setattr(NodeKeys, "generate", lambda: twin)
         joined = await mesh.command(
-            f"join --dir {tmp_path / 'twin'} --token-file {tmp_path / 'token'}", check=False
+            f"node join --state-dir {tmp_path / 'twin'} --token-file {tmp_path / 'token'}", check=False
         )
     assert f"the id {tag.hex()} of twin belongs to another key" in joined.err, joined
     members = json.loads((await mesh.command("node ls --json")).out)["nodes"]

@@ -184,7 +184,7 @@ async def test_node_run_of_a_new_node_waits_for_its_server_as_long_as_it_is_told
         "meshfold",
         "node",
         "run",
-        "--dir",
+        "--state-dir",
         str(mesh.state_dir),
         "--name",
         "edge",
@@ -273,7 +273,15 @@ async def test_node_run_asks_systemd_for_its_shutdown_timeout_and_a_second_ctrl_
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     (tmp_path / "hanging.py").write_text(HANGING_APP)
-    run = ("-m", "meshfold", "node", "run", f"--dir={mesh.state_dir}", "--name=hub", "--app=hanging:app")
+    run = (
+        "-m",
+        "meshfold",
+        "node",
+        "run",
+        f"--state-dir={mesh.state_dir}",
+        "--name=hub",
+        "--app=hanging:app",
+    )
     name = f"meshfold-{os.getpid()}"
     environment = {**os.environ, "NOTIFY_SOCKET": f"@{name}", "MESHFOLD_SHUTDOWN_TIMEOUT": "1h"}
     pipe = asyncio.subprocess.PIPE

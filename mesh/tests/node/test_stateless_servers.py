@@ -272,7 +272,7 @@ async def test_a_token_follows_its_role_and_works_offline(simulated_mesh: Simula
     await mesh.advance("5s")
     with pytest.raises(GrantDenied, match="revoked"):
         await a.tokens.authenticate(secret)
-    assert "token:till-1" in (await mesh.command("audit log --node a")).out
+    assert "token:till-1" in (await mesh.command("node audit --node a")).out
     assert secret not in (await mesh.command("token ls --json")).out
 
 

@@ -64,7 +64,7 @@ async def test_an_alarm_is_explained_while_all_producers_are_offline(simulated_m
     assert "62 more" in text
     text = (await mesh.command(f"why {mean.event} --expand")).out
     assert text.count("on kiln") == 64 and "--offset 64" in text
-    assert "not stored events" in (await mesh.command(f"effects {mean.event}", check=False)).out
+    assert "not stored events" in (await mesh.command(f"why --effects {mean.event}", check=False)).out
 
     hidden = (await guest.diagnostics.why(mean.event)).causes
     assert {(cause.missing, cause.route, cause.key, cause.value) for cause in hidden} == {

@@ -117,7 +117,7 @@ async def test_a_restored_image_is_accepted_and_shown_until_the_newer_life_speak
         status = await mesh.status()
         assert status.problems == []
         assert [line for line in status.warnings if line.startswith("edge was restored from an older image")]
-        assert "from an older image replaces" in (await mesh.command("audit log --node hub --json")).out
+        assert "from an older image replaces" in (await mesh.command("node audit --node hub --json")).out
     await mesh.advance(5)
     assert "two copies of edge" in str((await mesh.status()).problems)
 

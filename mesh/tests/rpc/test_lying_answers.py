@@ -212,7 +212,7 @@ async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: L
         listed = (await command(mesh, "route", "ls", "--json")).document["routes"]
         owners = {row["route"]: row["node"] for row in listed}
         assert owners[PRESSURE.text] == "edge" and owners[OWN.text] == "outsider"
-        audit = await command(mesh, "audit", "flow", "--json")
+        audit = await command(mesh, "status", "--flow", "--json")
         assert (audit.code, audit.document["routes"], audit.document["unexplained"]) == (0, [], 0)
 
 

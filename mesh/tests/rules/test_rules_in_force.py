@@ -172,7 +172,7 @@ async def test_no_node_joins_under_the_name_of_an_owner_that_others_publish_as(
     await mesh.start("line-8")
     changed = tmp_path / "rules.toml"
     changed.write_text(RULES.replace("line-7", "line-8"))
-    assert "the member line-8 owns line-8/> by its name" in (await mesh.command(f"plan {changed}")).out
+    assert "the member line-8 owns line-8/> by its name" in (await mesh.command(f"rules plan {changed}")).out
     await mesh.apply(RULES.replace('panel = ["panel"]', 'panel = ["panel", "line-7"]'))
     await mesh.start("line-7")
 
@@ -280,7 +280,7 @@ async def test_apply_fails_if_the_mesh_has_changed_since_the_plan(simulated_mesh
     await mesh.command("grant issue ctl-1 'press/>' --action META_READ")
     file = mesh.root_key.with_name("next.toml")
     file.write_text(WITHOUT_READING)
-    plan = (await mesh.command(f"plan {file} --json")).json
+    plan = (await mesh.command(f"rules plan {file} --json")).json
     (change,) = plan["changes"]
     assert change == {
         "members": ["ctl-1"],
@@ -291,11 +291,11 @@ async def test_apply_fails_if_the_mesh_has_changed_since_the_plan(simulated_mesh
     assert [grant["subject"] for grant in plan["temporary"]] == ["ctl-1"]
 
     await mesh.start("ctl-2")
-    assert "changed since" in (await mesh.command(f"apply {file}", check=False)).err
-    assert (await mesh.command("export")).out == RULES
-    await mesh.command(f"plan {file}")
+    assert "changed since" in (await mesh.command(f"rules apply {file}", check=False)).err
+    assert (await mesh.command("rules export")).out == RULES
+    await mesh.command(f"rules plan {file}")
     for _ in range(2):
-        assert (await mesh.command(f"apply {file} --json")).json["revision"] == 2
+        assert (await mesh.command(f"rules apply {file} --json")).json["revision"] == 2
     (grant,) = await grants_by_rules(mesh, "ctl-1")
     assert "rules.toml" in (await mesh.command(f"grant revoke {grant['id']}", check=False)).err
 
@@ -308,13 +308,13 @@ async def test_the_last_revisions_are_kept_also_across_a_restart(
     newest = EARLIER_MAX + 3
     for number in range(2, newest + 1):
         file.write_text(f"{RULES}# {number}\n")
-        await mesh.command(f"apply {file}")
+        await mesh.command(f"rules apply {file}")
     mesh.kill("hub")
     await mesh.restart("hub")
     for number in (3, newest - 1, newest):
-        assert (await mesh.command(f"export --revision {number}")).out == f"{RULES}# {number}\n"
+        assert (await mesh.command(f"rules export --revision {number}")).out == f"{RULES}# {number}\n"
     for number in (2, newest + 1):
-        refused = await mesh.command(f"export --revision {number}", check=False)
+        refused = await mesh.command(f"rules export --revision {number}", check=False)
         assert refused.code == 2 and f"revision {newest} is in force" in refused.err
     with pytest.raises(GrantDenied):
         await (await mesh.start("panel")).admin.query(RULES_EXPORT, RulesQuery(3))
@@ -352,11 +352,11 @@ async def test_retiring_a_node_ends_its_lease_and_names_the_token_that_is_still_
     mesh = simulated_mesh
     panel = await mesh.start("panel")
     await panel.election("desk").campaign(lease=5)
-    token = (await mesh.command("invite panel --json")).json["id"]
-    await mesh.command("invite other")
+    token = (await mesh.command("node invite panel --json")).json["id"]
+    await mesh.command("node invite other")
     await mesh.advance(6)
     retired = (await mesh.command("node retire panel")).out
     await mesh.advance(8)
     assert retired.count("--withdraw") == 1
-    assert f"meshfold invite --withdraw {token[:16]}" in retired
-    assert (await mesh.command("leader desk --json", check=False)).json["leader"] is None
+    assert f"meshfold node invite --withdraw {token[:16]}" in retired
+    assert (await mesh.command("control leader desk --json", check=False)).json["leader"] is None

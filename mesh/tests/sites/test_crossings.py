@@ -188,7 +188,7 @@ async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_prod
         await centre.advance(60)
     await centre.until(lambda: events, 120)
     await centre.advance(60)
-    assert "revoke" in (await centre.command("audit log --node hub")).out
+    assert "revoke" in (await centre.command("node audit --node hub")).out
 
     with open_journal(LinkFolder(edge.folder("link-1"), centre.name).journal) as journal:
         bundle = journal.bundle(journal.outgoing[STROKES.address], 1)

@@ -277,7 +277,7 @@ async def test_a_route_that_one_site_loses_gets_new_keys_although_another_keeps_
     relay = 'relay = "nats://relay:4222"'
     rules = tmp_path / "rules.toml"
     rules.write_text(f'[links.north]\nsends = ["office/>"]\n{relay}\n{table}\n{relay}')
-    planned = (await centre.command(f"plan {rules} --json")).json["rotates"]
+    planned = (await centre.command(f"rules plan {rules} --json")).json["rotates"]
     await centre.apply(rules)
     assert await rotations(centre) == len(rotated)
     assert set(rotated) <= set(planned)
@@ -292,7 +292,7 @@ async def test_a_plan_shows_whom_a_link_would_trust(simulated_mesh: SimulatedMes
     rules.write_text(
         f'[links.north]\nrelay = "nats://other:4222"\nblind = true\norigins.oslo = "{fingerprint}"'
     )
-    plan = (await simulated_mesh.command(f"plan {rules}")).out
+    plan = (await simulated_mesh.command(f"rules plan {rules}")).out
     assert f"knows the site oslo by the fingerprint {fingerprint}" in plan
     assert "meets north at nats://other:4222" in plan
     assert "is blind to what it carries for north" in plan

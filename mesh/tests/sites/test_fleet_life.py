@@ -123,7 +123,7 @@ class Fleet:
     async def back_up(mesh: SimulatedMesh) -> None:
         path = mesh.root_key.with_name("backup")
         path.unlink(missing_ok=True)
-        await mesh.command(f"backup {path} --dir {mesh.folder('hub')}")
+        await mesh.command(f"voter backup {path} --state-dir {mesh.folder('hub')}")
 
     @staticmethod
     async def restore(mesh: SimulatedMesh) -> None:
@@ -133,7 +133,8 @@ class Fleet:
         folder = mesh.folder("hub")
         shutil.rmtree(folder)
         await mesh.command(
-            f"restore {mesh.root_key.with_name('backup')} --dir {folder} --key-file {mesh.root_key} --yes"
+            f"voter restore {mesh.root_key.with_name('backup')} --state-dir {folder}"
+            f" --key-file {mesh.root_key} --yes"
         )
         await mesh.start("hub")
         await mesh.start("link-1")

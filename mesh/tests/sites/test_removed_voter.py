@@ -91,7 +91,7 @@ async def invite_site(harbour: SimulatedMesh) -> tuple[Path, SiteToken]:
 
 async def invite_node(mesh: SimulatedMesh, name: str) -> JoinToken:
     path = mesh.root_key.with_name(f"{name}.token")
-    await mesh.command(f"invite {name} --out {path}")
+    await mesh.command(f"node invite {name} --out {path}")
     await mesh.advance(6)
     return JoinToken.decode(path.read_text())
 
@@ -153,7 +153,7 @@ async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_tha
     office, _ = await harbour.start("office", "hub-2")
     engine = await ship.start("engine")
     await change_voter(harbour, "add", "hub-2")
-    await harbour.command("leader control --step-down")
+    await harbour.command("control leader control --step-down")
     thief = Thief(harbour.folder("hub-2"), tmp_path / "stolen")
     known_voters = node_parts.parts_of(office).trust.known_voters
     old_list = known_voters.current
@@ -223,7 +223,7 @@ async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_
     await harbour.stop("hub-4")
     await change_voter(harbour, "remove", "hub-2")
     await harbour.start("hub-4")
-    await harbour.command("leader control --step-down")
+    await harbour.command("control leader control --step-down")
     assert control_of(harbour, "hub-3").leads
 
     async def join(ship: SimulatedMesh) -> None:
@@ -231,7 +231,7 @@ async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_
         assert not thief.gets_of_link("ship-1", token)
         await ship.command(f"link join --token-file {path}")
 
-    rules = (await harbour.command("export")).out
+    rules = (await harbour.command("rules export")).out
     await harbour.apply(rules.replace('["ship-1"]', '["ship-*"]'))
     await new.apply('[links.local]\nsends = ["engine/>"]')
     await join(new)
@@ -259,15 +259,19 @@ async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_
 
     # The voter that was away at the removal has fetched the key, so its backup is complete.
     backup = tmp_path / "backup"
-    await harbour.command(f"backup {backup} --dir {harbour.folder('hub-4')}")
+    await harbour.command(f"voter backup {backup} --state-dir {harbour.folder('hub-4')}")
     restored = tmp_path / "restored"
-    await harbour.command(f"restore {backup} --dir {restored} --key-file {harbour.root_key} --yes")
+    await harbour.command(
+        f"voter restore {backup} --state-dir {restored} --key-file {harbour.root_key} --yes"
+    )
     later = control_of(harbour, "hub").policy_store.tree.store.enrol_keys().values()
     assert {path.read_bytes() for path in restored.rglob("enrol-*.key")} > set(later)
 
     for name in ("hub", "hub-3", "hub-4", "link-1"):
         harbour.kill(name)
-    await harbour.command(f"voter rebuild --dir {harbour.folder('hub')} --key-file {harbour.root_key} --yes")
+    await harbour.command(
+        f"voter rebuild --state-dir {harbour.folder('hub')} --key-file {harbour.root_key} --yes"
+    )
     await harbour.start("hub")
     link = await harbour.start("link-1")
     await exchange(2)

@@ -345,7 +345,7 @@ async def test_no_voucher_covers_a_statement_of_a_removed_voter(simulated_mesh: 
     await ship.rewind()
     frames = {name: await signed(ship.mesh.node(name), MINUTES, RouteStatement()) for name in "abc"}
     (leader,) = [name for name, frame in frames.items() if await vouched(ship, frame)]
-    await ship.mesh.command(f"voter remove {leader} --key-file {ship.mesh.root_key}")
+    await ship.mesh.command(f"voter rm {leader} --key-file {ship.mesh.root_key}")
     await centre.advance(10)
     query = RecordStatement(ship.copy.address, await vouched(ship, frames[leader]), frames[leader])
     assert (await ask(centre.node("link-1"), SITE_STATEMENT, query)).refused == "role"

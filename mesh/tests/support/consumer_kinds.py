@@ -238,8 +238,8 @@ class Job:
         return sums | {"running": all(row["running"] for row in rows), "pending": rows[0]["pending"]}
 
     async def audited(self) -> Counter[str]:
-        """Return what `audit flow` has of its present run: `delivered`, `dead`, and the drops by reason."""
-        rows = (await self.mesh.command("audit flow --json", check=False)).json["routes"]
+        """Return what `status --flow` has of its present run: `delivered`, `dead`, and drops by reason."""
+        rows = (await self.mesh.command("status --flow --json", check=False)).json["routes"]
         total = Counter[str]()
         for row in (row for row in rows if (row.get("task") or "").startswith("job/")):
             assert not row["unexplained"]

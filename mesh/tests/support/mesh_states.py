@@ -1,4 +1,4 @@
-"""What `meshfold doctor` has found, for tests of single checks."""
+"""What `meshfold status --checks` has found, for tests of single checks."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ class Machines(RunningNodes):
 
     def context(self, name: str) -> Context:
         """The context of a node's folder."""
-        return find_mesh(None, None, {"dir": str(self.home / name), "nats": self.server.url})[0]
+        return find_mesh(None, None, {"state_dir": str(self.home / name), "nats": self.server.url})[0]
 
     def node(self, name: str) -> Node:
         """A node that is not yet connected."""

@@ -49,7 +49,7 @@ async def faults(mesh: SimulatedMesh) -> dict[str, Scrape]:
         await store(edge, bridge, [2, 3])
         await mesh.advance(120)
         scrapes["stopped"] = await scrape(mesh)
-        (raised,) = (await mesh.command("exceptions --node link-1 --json")).json["nodes"]["link-1"]
+        (raised,) = (await mesh.command("status --exceptions --node link-1 --json")).json["nodes"]["link-1"]
         assert raised["source"] == "the link to centre" and "the disk is broken" in raised["traceback"]
     await store(edge, bridge, [4])
     await mesh.advance(30)

@@ -48,12 +48,12 @@ async def test_a_removed_voter_loses_the_nats_server_and_no_member_does(
     mesh = simulated_mesh
     await add_voters(mesh, "hub-2", "hub-3")
     await mesh.start("running", "offline")
-    token = (await mesh.command("invite late --json")).json["token"]
+    token = (await mesh.command("node invite late --json")).json["token"]
     stolen = steal(mesh.folder("hub-3"), tmp_path)
     assert await accepted_keys(stolen, URL) == ALL
     await mesh.stop("offline")
     await mesh.stop("hub-3")
-    assert "resolver_preload" in (await mesh.command(f"voter remove hub-3 --key-file {mesh.root_key}")).err
+    assert "resolver_preload" in (await mesh.command(f"voter rm hub-3 --key-file {mesh.root_key}")).err
     await mesh.advance(HANDOVER_S + 10)
     assert not await accepted_keys(stolen, URL)
     assert not any("lost the server" in line for line in mesh.timeline.lines())
@@ -80,7 +80,7 @@ async def test_the_old_keys_stay_valid_until_every_voter_has_the_new_ones(
     await add_voters(mesh, "hub-2", "hub-3", "hub-4")
     stolen = steal(mesh.folder("hub-4"), tmp_path)
     await mesh.stop("hub-3")
-    await mesh.command(f"voter remove hub-4 --key-file {mesh.root_key}")
+    await mesh.command(f"voter rm hub-4 --key-file {mesh.root_key}")
     await mesh.advance(HANDOVER_S + 10)
     assert any("until hub-3 has the new ones" in line for line in (await mesh.status()).problems)
     await mesh.start("hub-3")
@@ -98,7 +98,7 @@ async def test_a_voter_from_an_old_backup_regains_a_server_that_has_newer_keys(
     for _ in range(2):
         shutil.rmtree(folder)
         shutil.copytree(backup, folder)
-        await mesh.command(f"voter rebuild --dir {folder} --key-file {mesh.root_key} --yes")
+        await mesh.command(f"voter rebuild --state-dir {folder} --key-file {mesh.root_key} --yes")
         hub = await mesh.start("hub")
         await mesh.advance(HANDOVER_S + 10)
         assert is_logged_in(hub) and AuthorityFolder.open(folder / "authority").recovery_login() is None
@@ -139,7 +139,7 @@ async def test_a_node_that_starts_with_its_narrow_login_and_no_voter_logs_in_lat
     await mesh.start("edge")
     await mesh.stop("edge")
     await mesh.stop("hub")
-    await mesh.command(f"voter rebuild --dir {mesh.folder('hub')} --key-file {mesh.root_key} --yes")
+    await mesh.command(f"voter rebuild --state-dir {mesh.folder('hub')} --key-file {mesh.root_key} --yes")
     await mesh.start("hub")
     await mesh.advance(HANDOVER_S + 10)
     with mesh.pause("hub"):

@@ -25,7 +25,7 @@ async def test_closing_a_mesh_leaves_each_node_only_its_own_routes_and_its_roles
     mesh = simulated_mesh
     press, panel, visitor, _ = await mesh.start("press", "panel", "visitor", "offline")
     await mesh.stop("offline")
-    token = (await mesh.command("invite late --json")).json["token"]
+    token = (await mesh.command("node invite late --json")).json["token"]
     shown: list[int] = []
     overheard: list[int] = []
     for node, values in ((panel, shown), (visitor, overheard)):

@@ -264,7 +264,7 @@ async def test_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_o
 
 
 def found_with(faults: tuple[str, ...]) -> MeshState:
-    """What `doctor` judges, with these faults of the login."""
+    """What `status --checks` judges, with these faults of the login."""
     return dataclasses.replace(NOBODY_ANSWERS, login_faults=faults)
 
 

@@ -37,7 +37,8 @@ async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(m
         await killed(edge)
         await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
         top, show, latest = await asyncio.gather(
-            command(mesh, "top"), *(command(mesh, "route", verb, LEVEL.text) for verb in ("show", "latest"))
+            command(mesh, "route", "top"),
+            *(command(mesh, "route", verb, LEVEL.text) for verb in ("show", "latest")),
         )
     assert "0 + unknown tail" in top.out
     assert "0 lost + an unknown tail" in show.out and show.code == 1
@@ -66,7 +67,7 @@ async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast
             ).ready(WAIT_S)
             for node in (a, b)
         ]
-        assert (await command(mesh, "leader", "ratio")).out.startswith("a leads ratio")
+        assert (await command(mesh, "control", "leader", "ratio")).out.startswith("a leads ratio")
         await store(edge, shared, [0, 1])
         await eventually(
             lambda: parts_of(a).consumer_runtime.task_rows(with_progress=False)[0].counters["failed"]

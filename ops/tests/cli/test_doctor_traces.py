@@ -1,4 +1,4 @@
-"""What `doctor` says of the receiver of traces."""
+"""What `status --checks` says of the receiver of traces."""
 
 from __future__ import annotations
 

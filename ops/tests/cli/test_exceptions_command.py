@@ -1,4 +1,4 @@
-"""`meshfold exceptions` shows tracebacks, to those who may read every value."""
+"""`meshfold status --exceptions` shows tracebacks, to those who may read every value."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_the_traceback_of_a_handler_goes_only_to_who_may_read_everything(
 ) -> None:
     mesh = simulated_mesh
     shop, billing, panel = [await mesh.start(name) for name in ("shop", "billing", "panel")]
-    assert (await mesh.command("exceptions")).out == "no node has an exception\n"
+    assert (await mesh.command("status --exceptions")).out == "no node has an exception\n"
     mesh.allow_failures("no card")
 
     @billing.on(ORDERS, retry=mf.Retry(2))
@@ -61,10 +61,10 @@ async def test_the_traceback_of_a_handler_goes_only_to_who_may_read_everything(
 
     await shop.publish(ORDERS, "4111\nshop: forged \x1b[2J", until="broker")
     await mesh.advance(30)
-    (row,) = (await mesh.command("exceptions --node billing --json")).json["nodes"]["billing"]
+    (row,) = (await mesh.command("status --exceptions --node billing --json")).json["nodes"]["billing"]
     assert (row["source"], row["count"]) == ("the handler save of shop/sales/orders", 3)
     assert 20 < row["age_s"] < 40 and "in save" in row["traceback"] and "no card 4111" in row["traceback"]
-    first, *rest = (await mesh.command("exceptions")).out.splitlines()
+    first, *rest = (await mesh.command("status --exceptions")).out.splitlines()
     assert first.startswith("billing: the handler save of shop/sales/orders (count 3")
     assert all(line.startswith("    ") and "\x1b" not in line for line in rest)
     # It may read this route, but a function can quote the values of any other.
@@ -86,7 +86,7 @@ async def test_connectors_are_shown_without_their_secrets_and_observers_with_the
 
     shop.graph.publish(CLICKS, 0)
     await mesh.advance(5)
-    source, observer = (await mesh.command("exceptions --json")).json["nodes"]["shop"]
+    source, observer = (await mesh.command("status --exceptions --json")).json["nodes"]["shop"]
     assert (source["source"], source["text"]) == ("the source till", "ConnectionError: no session")
     assert "login with REDACTED refused" in source["traceback"] and "hunter2" not in source["traceback"]
     assert "ratio" in observer["source"] and observer["text"].startswith("ZeroDivisionError")

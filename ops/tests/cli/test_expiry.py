@@ -1,4 +1,4 @@
-"""`meshfold expiry` lists what ends, and `meshfold status` warns of what nobody renews."""
+"""`meshfold status --expiry` lists what ends, and `meshfold status` warns of what nobody renews."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
     edge = await mesh.start("edge")
     issue = "grant issue edge line-7/> --action OWN --json --for"
     soon = (await mesh.command(f"{issue} 13d")).json["id"]
-    await mesh.command("invite later")
+    await mesh.command("node invite later")
     # By then the voter has found the token in its folder.
     await mesh.advance(6)
     (warning,) = (await mesh.status()).warnings
@@ -37,7 +37,7 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
 
     later = (await mesh.command(f"{issue} 400d")).json["id"]
     assert (await mesh.status()).warnings == []
-    ends = (await mesh.command("expiry --json")).json["ends"]
+    ends = (await mesh.command("status --expiry --json")).json["ends"]
     renewed = {(row["kind"], row["node"]) for row in ends if row["renewed_by"] == "voters"}
     assert renewed >= {
         ("issuers", ""),
@@ -51,7 +51,7 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
         "later",
     )
     assert (ends[-1]["id"], ends[-1]["renewed_by"]) == (later, "nobody")
-    assert "until 2031-02-05 00:00 UTC  renewed by nobody" in (await mesh.command("expiry")).out
+    assert "until 2031-02-05 00:00 UTC  renewed by nobody" in (await mesh.command("status --expiry")).out
 
     overdue = msgspec.structs.replace(report, expires_ms={"issuer": report.now_ms + 44 * DAY_MS})
     (problem,) = findings({"hub": overdue})

@@ -49,7 +49,7 @@ def test_run_starts_the_accepted_version_of_a_file_that_is_no_longer_recognisabl
     good = (
         'format = "meshfold-network/1"\nname = "line"\nroutes.a = { address = "hub/line/a", schema = "int" }'
     )
-    run = ("network", "run", file, "--node", "gateway", "--dir", mesh.state_dir, "--for", "100ms")
+    run = ("network", "run", file, "--node", "gateway", "--state-dir", mesh.state_dir, "--for", "100ms")
     file.write_text(good[:-1])
     with pytest.raises(WiringError, match=r"line\.toml"):
         command(*run)
@@ -82,7 +82,7 @@ async def test_the_new_gateway_shows_the_means_of_the_demonstration_device(
         "node",
         "run",
         "--name=gateway",
-        f"--dir={mesh.state_dir}",
+        f"--state-dir={mesh.state_dir}",
     ]
     gateway.command += ["--app=gateway.toml", "--config=meshfold.toml"]
     gateway.options = {"stdin": subprocess.DEVNULL}

@@ -1,25 +1,22 @@
-"""`--help` groups the commands by task, and cuts off no sentence."""
+"""`--help` fits on one screen and cuts off no sentence, and a wrong guess names the right command."""
 
 from __future__ import annotations
-
-from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 from meshfold_ops.cli.app import command_tree, run_command
-from meshfold_ops.cli.overview import TASKS
+from meshfold_ops.cli.overview import SUMMARIES
 
 
-def groups(group: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
-    yield words, group
-    for name, command in group.commands.items():
-        if hasattr(command, "commands"):
-            yield from groups(command, (*words, name))
-
-
-def test_each_command_belongs_to_one_task() -> None:
-    assert sorted(name for names in TASKS.values() for name in names) == sorted(command_tree().commands)
+def test_the_help_has_one_line_for_each_command(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    assert run_command(["-h"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert [line.split()[0] for line in lines[lines.index("Commands:") + 1 :]] == list(SUMMARIES)
+    assert SUMMARIES.keys() == command_tree().commands.keys()
+    assert len(lines) <= 32
 
 
 @pytest.mark.parametrize("columns", ["50", "200"])
@@ -27,18 +24,36 @@ def test_no_list_of_commands_cuts_off_a_sentence(
     columns: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", columns)
-    for words, group in groups(command_tree(), ()):
-        assert run_command([*words, "--help"]) == 0
+    for word, group in command_tree().commands.items():
+        assert run_command([word, "-h"]) == 0
         shown = capsys.readouterr().out
-        assert words or all(f"\n{task}:\n" in shown for task in TASKS)
-        assert "..." not in shown.replace("[ARGS]...", "")
-        for name, command in group.commands.items():
+        for name, command in getattr(group, "commands", {}).items():
             beginning = command.help.split("\n")[0].split(". ")[0].split(";")[0].removesuffix(".")
             assert command.hidden or "".join(f"{name}{beginning}".split()) in "".join(shown.split())
 
 
-def test_a_command_is_built_without_most_others() -> None:
+def test_a_command_is_built_without_the_others() -> None:
     for name, command in command_tree().commands.items():
         built = command_tree(name).commands
         assert built[name].help == command.help
-        assert built.keys() == {name} or built.keys() == {"init", "invite", "join"}
+        assert built.keys() == {name}
+
+
+@pytest.mark.parametrize(
+    ("guess", "advice"),
+    [
+        ("apply rules.toml", "`meshfold rules apply`"),
+        ("doctor", "`meshfold status --checks`"),
+        ("backup copy", "`meshfold store backup` or `meshfold voter backup`"),
+        ("route list", "`meshfold route ls`"),
+        ("consumer reset totals", "`meshfold consumer rewind`"),
+        ("node run --dir=state", "--state-dir"),
+        ("status --flow --expiry", "cannot be combined"),
+        ("why --effects --route a/b/c", "the id of one event"),
+    ],
+)
+def test_a_wrong_guess_names_the_right_way(
+    guess: str, advice: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run_command(guess.split()) == 2
+    assert advice in capsys.readouterr().err

@@ -20,7 +20,15 @@ from meshfold_security.join import JoinToken
 
 def init(folder: Path, *options: str) -> list[str]:
     """The command's arguments."""
-    return ["init", "--dir", str(folder / "mesh"), "--key-file", str(folder / "root.key"), "--json", *options]
+    return [
+        "init",
+        "--state-dir",
+        str(folder / "mesh"),
+        "--key-file",
+        str(folder / "root.key"),
+        "--json",
+        *options,
+    ]
 
 
 def test_the_brokers_configuration_goes_where_it_is_told_and_holds_nothing_secret(tmp_path: Path) -> None:
@@ -131,7 +139,7 @@ def test_what_was_left_unfinished_is_finished(tmp_path: Path) -> None:
 
 def invite(folder: Path, *options: str) -> list[str]:
     """The command's arguments."""
-    return ["invite", *options, "--json", "--context", str(folder / "mesh" / "context.json")]
+    return ["node", "invite", *options, "--json", "--context", str(folder / "mesh" / "context.json")]
 
 
 def test_an_invite_tells_for_how_many_nodes_it_is_and_the_list_how_many_came(tmp_path: Path) -> None:

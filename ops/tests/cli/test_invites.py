@@ -1,4 +1,4 @@
-"""What `meshfold invite` causes in a mesh that runs."""
+"""What `meshfold node invite` causes in a mesh that runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 async def invite(machines: Machines, *options: str) -> str:
     context = str(machines.home / "hub" / "context.json")
-    words = ["invite", *options, "--nats", machines.server.url, "--json", "--context", context]
+    words = ["node", "invite", *options, "--nats", machines.server.url, "--json", "--context", context]
     made = await asyncio.to_thread(CliRunner().invoke, app, words, catch_exceptions=False)
     return str(json.loads(made.stdout)["token"])
 

@@ -72,6 +72,6 @@ async def test_a_search_crosses_nodes_and_keeps_to_the_grants(simulated_mesh: Si
             INVOICES.text,
             ORDERS.text,
         ]
-    lines = (await simulated_mesh.command(f"effects {order.id}")).out.splitlines()
+    lines = (await simulated_mesh.command(f"why --effects {order.id}")).out.splitlines()
     assert [line.split()[0] for line in lines[:-1]] == [ORDERS.text, INVOICES.text, LETTERS.text]
     assert (await simulated_mesh.command("why --correlation other", check=False)).code == 1

@@ -1,4 +1,4 @@
-"""What `doctor --monitor` learns from a real nats-server, and from a server that is not one."""
+"""What `status --checks --monitor` learns from a real nats-server, and from a server that is not one."""
 
 from __future__ import annotations
 

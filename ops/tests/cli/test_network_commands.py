@@ -126,10 +126,10 @@ def test_an_imported_graph_runs(meshfold: Command) -> None:
 def test_an_unsigned_pack_is_in_the_audit_log(meshfold: Command) -> None:
     network_source(Path("units"))
     meshfold("pack build units --out u")
-    assert "not trusted\nscale(factor=2.0): x float -> out float" in meshfold("pack inspect u")
+    assert "not trusted\nscale(factor=2.0): x float -> out float" in meshfold("pack show u")
     assert "packs.trust" in meshfold("pack load u", 2)
     meshfold("pack load u --unsigned")
-    assert "pack_load units@2.0.0: unsigned" in meshfold("audit log --file packs/audit.log")
+    assert "pack_load units@2.0.0: unsigned" in meshfold("node audit --file packs/audit.log")
     assert meshfold("pack ls").splitlines()[0].split() == ["units@2.0.0", "unsigned", "scale"]
     Path("packs/units@2.0.0/pack.mfpack").write_bytes(b"")
     assert "damaged" in meshfold("pack ls", 1)
@@ -146,7 +146,7 @@ def test_commands_answer_in_json(meshfold: Command, monkeypatch: pytest.MonkeyPa
     assert document("pack key k") == {"key": key, "created": False}
     monkeypatch.setenv("MESHFOLD_PACKS_TRUST", key)
     assert document("pack build units --key k --out u")["signers"] == [key]
-    assert document("pack inspect u")["trusted"] and document("pack load u")["trusted"]
+    assert document("pack show u")["trusted"] and document("pack load u")["trusted"]
     assert document("pack rm units@2.0.0") == {"removed": "units@2.0.0"}
     assert document("network show units/scale.toml --as mermaid")["diagram"].startswith("flowchart")
     Path("graph.json").write_text('{"processes": {"a": {"component": "tpl_split"}}}')

@@ -184,9 +184,9 @@ async def test_a_reader_that_has_heard_no_producer_is_listed(mesh: LocalMesh) ->
     level = route("edge", "tank", "level", schema=Schema.int())
     async with mesh.node("hub") as hub:
         hub.read(level)
-        (row,) = (await command(mesh, "top", "--json")).document["routes"]
+        (row,) = (await command(mesh, "route", "top", "--json")).document["routes"]
         assert (row["route"], row["reader"]) == (level.text, "hub")
-        assert "no producer seen" in (await command(mesh, "audit", "flow")).out
+        assert "no producer seen" in (await command(mesh, "status", "--flow")).out
 
 
 async def test_a_node_whose_app_has_failed_is_missed_and_the_voter_says_why(

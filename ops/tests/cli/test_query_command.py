@@ -1,4 +1,4 @@
-"""What `meshfold query` takes for the fields of a question, and how it prints an answer."""
+"""What `meshfold node query` takes for the fields of a question, and how it prints an answer."""
 
 from __future__ import annotations
 

@@ -33,13 +33,13 @@ async def test_a_damaged_log_names_the_command_that_gives_up_its_end(tmp_path: P
     damaged = bytearray((folder / "log.1").read_bytes())
     damaged[length + 10] ^= 1
     (folder / "log.1").write_bytes(bytes(damaged))
-    with pytest.raises(StoreDamaged, match=f"meshfold recover {folder} --recover-to {length}"):
+    with pytest.raises(StoreDamaged, match=f"meshfold voter recover {folder} --recover-to {length}"):
         RaftLog.alone(folder)
 
     # Not with another number by mistake: what is damaged before it stays damage.
-    refused = meshfold("recover", str(tmp_path), "--recover-to", str(length + 20))
+    refused = meshfold("voter", "recover", str(tmp_path), "--recover-to", str(length + 20))
     assert refused.returncode == 2, refused.stdout
-    done = meshfold("recover", str(tmp_path), "--recover-to", str(length), "--json")
+    done = meshfold("voter", "recover", str(tmp_path), "--recover-to", str(length), "--json")
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert (found["keys"], found["commit"] >= highest) == (1, True)
@@ -50,12 +50,12 @@ async def test_a_damaged_log_names_the_command_that_gives_up_its_end(tmp_path: P
 
 
 def test_a_folder_without_a_log_and_one_in_use_are_refused_in_one_line(tmp_path: Path) -> None:
-    refused = meshfold("recover", str(tmp_path), "--recover-to", "0")
+    refused = meshfold("voter", "recover", str(tmp_path), "--recover-to", "0")
     assert refused.returncode == 2
     assert "no control log" in refused.stderr and len(refused.stderr.splitlines()) == 1
     (tmp_path / "log.1").touch()
     disk = OsDisk(tmp_path, "hub")
-    refused = meshfold("recover", str(tmp_path), "--recover-to", "0")
+    refused = meshfold("voter", "recover", str(tmp_path), "--recover-to", "0")
     disk.close()
     assert refused.returncode == 2
     assert "open in another process" in refused.stderr
@@ -77,6 +77,6 @@ async def test_the_log_of_one_of_several_voters_is_given_up_nowhere(tmp_path: Pa
     copy = tmp_path / "copy"
     shutil.copytree(folder, copy)
     for name in (tmp_path, folder, copy):
-        refused = meshfold("recover", str(name), "--recover-to", "0")
+        refused = meshfold("voter", "recover", str(name), "--recover-to", "0")
         assert refused.returncode == 2 and "one of several voters" in refused.stderr
     assert entries.read_bytes() == (copy / entries.name).read_bytes() == bytes(data)

@@ -51,7 +51,7 @@ async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught
         await until(
             lambda: reader.counters["held"] and parts_of(hub).bridges.readers()[0].flow("hub")[0].lag_s
         )
-        for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text)):
+        for words in (("route", "top"), ("status", "--flow"), ("route", "show", COUNTS.text)):
             assert " s behind" in (await command(mesh, *words)).out, words
         assert f"hub reads {COUNTS.text} " in await found_at(hub, ProblemKind.BACKLOG)
         assert [(await anext(stream)).value for _ in range(10)] == list(range(10))
@@ -100,7 +100,12 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
             edge.graph.publish(COUNTS, number)
             await shared.reached("local", WAIT_S)
         line = f"3 batches of {COUNTS.text} are still waiting in the outbox of edge"
-        for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text), ("doctor",)):
+        for words in (
+            ("route", "top"),
+            ("status", "--flow"),
+            ("route", "show", COUNTS.text),
+            ("status", "--checks"),
+        ):
             assert line in (await command(mesh, *words)).out, words
         reconnected.set()
         await until(lambda: len(ages) == 3 and not shared.counters["unsent"])
@@ -119,7 +124,7 @@ async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silen
         reader = parts_of(hub).bridges.readers()[0]
         silent.set()
         await eventually(lambda: reader.flow("hub")[0].lag_unknown)
-        assert "reads the store an unknown time behind" in (await command(mesh, "audit", "flow")).out
+        assert "reads the store an unknown time behind" in (await command(mesh, "status", "--flow")).out
         silent.clear()
         await eventually(lambda: not reader.flow("hub")[0].lag_unknown)
 
@@ -131,11 +136,11 @@ async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: Lo
         await hub.read(LEVEL).ready(WAIT_S)
         edge.graph.publish_many(LEVEL, range(10))
         await until(lambda: stream.counters.offered == 10)
-        audit = (await command(mesh, "audit", "flow")).out
+        audit = (await command(mesh, "status", "--flow")).out
         assert (
             "offered 10 = delivered 0 + dropped 7 (overflow_oldest 7) + pending 3  at a local stream" in audit
         )
-        assert "overflow_oldest (stream) 7" in (await command(mesh, "top")).out
+        assert "overflow_oldest (stream) 7" in (await command(mesh, "route", "top")).out
         assert "3 waiting, 7 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
 
 
@@ -152,9 +157,9 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
         for time in (1, 25, 2, 45):
             edge.graph.publish(LEVEL, 1, time=time)
         await until(lambda: len(results) == 2)
-        audit = (await command(mesh, "audit", "flow")).out
+        audit = (await command(mesh, "status", "--flow")).out
         assert "dropped 1 (late 1) + pending 0  at a local window  in task sums/main" in audit
-        assert "late (window) 1" in (await command(mesh, "top")).out
+        assert "late (window) 1" in (await command(mesh, "route", "top")).out
         assert "0 waiting, 1 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
 
 
@@ -167,7 +172,7 @@ async def test_the_queue_of_a_stream_is_a_backlog_and_skipped_events_are_not_los
         edge.graph.publish_many(LEVEL, [1] * 500)
         await until(lambda: stream.counters.offered == 500)
         assert "500 waiting, 0 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
-        assert json.loads((await command(mesh, "top", "--json")).out)["routes"][0]["lag"] == 500
+        assert json.loads((await command(mesh, "route", "top", "--json")).out)["routes"][0]["lag"] == 500
         await eventually(lambda: parts_of(hub).bridges.readers()[0].flow("hub")[0].rate_hz < 500)
         assert f"500 events of {LEVEL.text} are waiting in a stream of hub" in await found_at(
             hub, ProblemKind.BACKLOG

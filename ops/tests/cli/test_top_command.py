@@ -1,4 +1,4 @@
-"""Rows of `meshfold top`."""
+"""Rows of `meshfold route top`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `meshfold trace` asks for, and how it draws a trace."""
+"""What `meshfold why --spans` asks for, and how it draws a trace."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ SENT = """
 nats = "nats://elsewhere:4222"
 token_file = "/secrets/passphrase"
 app = "helper:app"
-dir = "state"
+state_dir = "state"
 
 [packs]
 dir = ".packs"
@@ -73,10 +73,10 @@ def test_a_named_file_is_used_and_its_paths_begin_at_its_own_folder(
     own.write_text(SENT)
     settings = load_settings(own, environ={})
     assert settings.app == "helper:app"
-    assert settings.dir == str(tmp_path / "state")
+    assert settings.state_dir == str(tmp_path / "state")
     assert settings.token_file == "/secrets/passphrase"
     assert Packs.open(own).folder == tmp_path / ".packs"
-    assert load_settings(Path("meshfold.toml"), environ={}).dir == str(sent / "state")
+    assert load_settings(Path("meshfold.toml"), environ={}).state_dir == str(sent / "state")
     assert not caplog.messages
 
 

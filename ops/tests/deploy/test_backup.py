@@ -97,7 +97,9 @@ async def test_a_voter_keeps_the_backups_of_a_week_and_reports_a_failure(
     await mesh.skip("10d")
     kept = backups_of(mesh)
     assert first not in kept and DAYS_KEPT - 1 <= len(kept) <= DAYS_KEPT + 2
-    restored = await mesh.command(f"restore {kept[-1]} --dir {tmp_path}/new --key-file {mesh.root_key} --yes")
+    restored = await mesh.command(
+        f"voter restore {kept[-1]} --state-dir {tmp_path}/new --key-file {mesh.root_key} --yes"
+    )
     assert "it contains the voter hub" in restored.out
 
 

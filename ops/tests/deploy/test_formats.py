@@ -52,8 +52,8 @@ def new_mesh(folder: Path) -> list[Callable[[], object]]:
     return [
         lambda: Node.open("hub", context=made.context.path),
         lambda: init_mesh(folder, LOCK, mesh="plant", voters=["hub"], url=made.context.url, if_missing=True),
-        command("invite", "edge", "--context", made.context.path),
-        command("backup", folder / "copy", "--dir", folder),
+        command("node", "invite", "edge", "--context", made.context.path),
+        command("voter", "backup", folder / "copy", "--state-dir", folder),
     ]
 
 
@@ -218,8 +218,8 @@ async def test_a_newer_control_log_is_neither_run_nor_repaired(simulated_mesh: S
         await mesh.restart("hub")
     assert isinstance(mesh.exit_error("hub"), UnsupportedFormat)
     for repair in (
-        f"recover {folder} --recover-to 0",
-        f"voter rebuild --dir {folder} --key-file {mesh.root_key} --yes",
+        f"voter recover {folder} --recover-to 0",
+        f"voter rebuild --state-dir {folder} --key-file {mesh.root_key} --yes",
     ):
         refused = await mesh.command(repair, check=False)
         assert refused.code == 2 and "a newer Meshfold has written the control log" in refused.err

@@ -186,7 +186,7 @@ async def test_the_rules_follow_the_values_and_wrong_ones_change_nothing(
     def release(rules: str) -> tuple[bool, str]:
         secrets["mesh-plan"] = plan_secret(rules)
         pod = VoterPod("mesh", "voters-0", tmp_path / "hub")
-        return apply_rules(pod), pod.read(Revision, "export").text
+        return apply_rules(pod), pod.read(Revision, "rules", "export").text
 
     async with founded(tmp_path, "hub") as machines:
         monkeypatch.setenv("MESHFOLD_NATS", machines.server.url)

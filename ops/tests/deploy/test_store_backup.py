@@ -30,7 +30,7 @@ async def store_command(mesh: LocalMesh, *words: str) -> int:
 
 async def assign_stream(mesh: LocalMesh, route: str) -> None:
     (rules := mesh.state_dir / "streams.toml").write_text(f'[streams]\nfleet = ["{route}"]')
-    words = ["apply", str(rules), f"--context={mesh.state_dir}/context.json"]
+    words = ["rules", "apply", str(rules), f"--context={mesh.state_dir}/context.json"]
     assert await asyncio.to_thread(run_command, words) == 0
 
 

@@ -1,4 +1,4 @@
-"""What `meshfold service install` writes. `integration/test_handbook.py` also runs the units."""
+"""What `meshfold node install` writes. `integration/test_handbook.py` also runs the units."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def test_each_unit_has_a_user_and_a_folder_of_its_own(
 ) -> None:
     hub = tmp_path / "hub"
     init_mesh(hub, LOCK, mesh="plant", voters=["hub"], url="nats://127.0.0.1:4222")
-    install = ["service", "install", f"--out={tmp_path}"]
-    assert run_command([*install, f"--dir={hub}", f"--nats-config={hub}/nats-server.conf"]) == 0
+    install = ["node", "install", f"--out={tmp_path}"]
+    assert run_command([*install, f"--state-dir={hub}", f"--nats-config={hub}/nats-server.conf"]) == 0
     for name in ("sensor", "panel"):
         assert run_command([*install, f"--unit={name}"]) == 0
     units = {path.stem: path.read_text() for path in tmp_path.glob("*.service")}
@@ -81,7 +81,7 @@ def test_a_single_server_joins_a_cluster_only_after_a_backup_of_its_store(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = tmp_path / "new.conf"
-    install = ["service", "install", f"--out={tmp_path}", f"--nats-config={config}"]
+    install = ["node", "install", f"--out={tmp_path}", f"--nats-config={config}"]
     config.write_text("port: 4222\n")
     assert run_command(install) == 0
     config.write_text("port: 4222\ncluster { port: 6222 }\n")
@@ -111,7 +111,7 @@ def test_a_folder_of_root_is_handed_over_without_following_links(tmp_path: Path)
 
 def test_each_unit_has_a_watchdog_and_keeps_its_own_health_port(tmp_path: Path) -> None:
     def health_of(name: str, *options: str) -> str:
-        assert run_command(["service", "install", f"--out={tmp_path}", f"--unit={name}", "--", *options]) == 0
+        assert run_command(["node", "install", f"--out={tmp_path}", f"--unit={name}", "--", *options]) == 0
         text = (tmp_path / f"{name}.service").read_text()
         assert "Type=notify" in text and "WatchdogSec=" in text
         return str(re.findall(r'MESHFOLD_HEALTH_LISTEN=(.*)"', text)[0])

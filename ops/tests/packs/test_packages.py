@@ -198,7 +198,7 @@ async def test_neither_a_new_nor_a_saved_revision_imports_a_package_that_is_not_
     (site / "gateway.toml").write_text(f"{HEAD}{links}{plc}\n{USES['actor']}")
     (site / "rules.toml").write_text('roles.site.gateway = "gateway.toml"\nnodes.site = ["site"]')
     await mesh.start(("site", GatewayApp()))
-    for command in ("plan", "apply"):
+    for command in ("rules plan", "rules apply"):
         result = await mesh.command(f"{command} {site / 'rules.toml'}", check=False)
         assert result.code == 1 and "does not allow for rollouts" in result.out + result.err
     assert "dosing_kit" not in sys.modules

@@ -212,7 +212,7 @@ class SimulatedMesh:
 
     async def _prepare(self, name: str, app: App | Path | None) -> NodeProgram:
         if name not in self._programs:
-            invited = await self._command(["invite", name, "--json"], check=True)
+            invited = await self._command(["node", "invite", name, "--json"], check=True)
             self._add_node(name).token = invited.json["token"]
         program = self._node_program(name)
         _check_stopped(program)
@@ -315,7 +315,9 @@ class SimulatedMesh:
         self.kill(who)
         # It may be retired already. After any other error, the invitation fails.
         await self._command(["node", "retire", program.name], check=False)
-        program.token = (await self._command(["invite", program.name, "--json"], check=True)).json["token"]
+        program.token = (await self._command(["node", "invite", program.name, "--json"], check=True)).json[
+            "token"
+        ]
         program.folder = program.folder.with_name(f"{program.folder.name}+")
         return await self.restart(who, app)
 
@@ -583,7 +585,7 @@ class SimulatedMesh:
         The command runs with the first voter's folder, on a machine that has no faults.
 
         :param line: the command without the program name, such as `node retire truck-7` or
-            `audit flow --json`
+            `status --flow --json`
         :param check: whether to raise an error for a non-zero exit code
         :raises CommandFailed: if `check` is true and the exit code is not 0
         """
@@ -598,7 +600,7 @@ class SimulatedMesh:
         return result
 
     async def apply(self, rules: str | Path) -> CommandResult:
-        """Apply rules with `meshfold apply`. Running nodes have their new permissions when this returns.
+        """Run `meshfold rules apply`. Running nodes have their new permissions when this returns.
 
         :param rules: the content of a `rules.toml`, or its `Path`. Gateway files are read beside that path
         :raises CommandFailed: if the rules are not valid, or an online gateway rejects its file
@@ -615,7 +617,7 @@ class SimulatedMesh:
         path.write_text(
             text + "".join(f"\n{head}\n{lines}\n" for head, lines in self._links.items() if head not in text)
         )
-        result = await self.command(f"apply {shlex.quote(str(path))}")
+        result = await self.command(f"rules apply {shlex.quote(str(path))}")
         self._rules = text
         return result
 

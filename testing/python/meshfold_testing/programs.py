@@ -145,7 +145,7 @@ class NodeProgram(Program):
     async def _run_node(self, app: App) -> None:
         if not (self.folder / "context.json").exists() and not (self.folder / "member.json").exists():
             await join(self.token, self.folder, wait_s=math.inf)
-        context, _ = find_mesh(None, None, {"dir": str(self.folder)})
+        context, _ = find_mesh(None, None, {"state_dir": str(self.folder)})
         node = Node(self.name, context, wait_s=math.inf, replicas=self.is_replica)
         self.nodes.append(node)
         await run_node(node, app, on_ready=self._on_ready)

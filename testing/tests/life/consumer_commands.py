@@ -93,7 +93,7 @@ class ConsumerCommands:
                 in_status[consumer] += int(count)
         with_letters = dict.fromkeys(task.consumer for task in tasks if task.dead)
         shown = {consumer: await self.look_at_dead_letters(consumer) for consumer in with_letters}
-        flow = (await mesh.command("audit flow --json", check=False)).json
+        flow = (await mesh.command("status --flow --json", check=False)).json
         pending = sum(row["pending"] for row in flow["routes"])
         in_flow = Counter[str]()
         for row in flow["routes"]:

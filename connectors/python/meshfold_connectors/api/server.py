@@ -39,7 +39,7 @@ GRACE_S: Final = 5
 
 
 class HttpApi:
-    """Serves a mesh over HTTP, as `meshfold api` does. It requires the extra `ui` or `web`.
+    """Serves a mesh over HTTP, as `meshfold node api` does. It requires the extra `ui` or `web`.
 
     The node encrypts and decrypts for its clients, so it sees their events in plaintext.
 

@@ -73,7 +73,7 @@ class _Shared:
 class Problems:
     """The open problems of a graph (`graph.problems`) or an actor (`tick.problems`).
 
-    If the graph belongs to a node, its problems appear in `meshfold status`, `doctor`, `top`, the console,
+    If the graph belongs to a node, its problems appear in `meshfold status`, `route top`, the console,
     `/readyz` and the metrics. All methods are thread-safe and never wait for the graph.
 
     The logger `meshfold.problems` gets a warning when a problem opens, and another when it clears. Each
@@ -111,8 +111,7 @@ class Problems:
         :param subject: a short name for what the problem is about, such as `database`
         :param text: what is wrong
         :param fix: how to resolve it
-        :param severity: an `error` makes `meshfold status` and `doctor` exit with 1. A `warning` is only
-            printed
+        :param severity: an `error` makes `meshfold status` exit with 1. A `warning` is only printed
         :raises WiringError: if the severity is unknown
         """
         check_choice("severity", severity, ("error", "warning"))

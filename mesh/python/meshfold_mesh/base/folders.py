@@ -52,9 +52,9 @@ def state_folder(path: Path) -> Path:
     text = str(path)
     if text.startswith("~") or "$" in text or "\0" in text:
         raise ConfigError(
-            f"--dir {text!r} is not a valid folder name, because Meshfold does not expand ~ or $",
+            f"--state-dir {text!r} is not a valid folder name, because Meshfold does not expand ~ or $",
             fix="pass the full path",
-            item="--dir",
+            item="--state-dir",
         )
     absolute = Path(os.path.abspath(path))
     Format.STATE_FOLDER.check_folder(absolute)
@@ -66,15 +66,15 @@ def state_folder(path: Path) -> Path:
     except OSError as error:
         raise ConfigError(
             f"cannot use the state directory {path}: {error.strerror}",
-            fix="choose a folder that is writable, or omit --dir",
-            item="--dir",
+            fix="choose a folder that is writable, or omit --state-dir",
+            item="--state-dir",
         ) from error
     names = {entry.name for entry in entries}
     if names and not names & STATE_FILES:
         raise ConfigError(
             f"{path} holds files that are not Meshfold's, such as {min(names)}",
             fix="choose a folder that is empty or new",
-            item="--dir",
+            item="--state-dir",
         )
     check_links(absolute)
     return absolute
@@ -153,7 +153,7 @@ def _check_owners(folder: Path, entries: list[os.DirEntry[str]]) -> None:
             raise ConfigError(
                 f"{path} belongs to {_name_of(status.st_uid)}, who could change whom this mesh trusts",
                 fix="choose a folder of your own, or make this one yours with chown",
-                item="--dir",
+                item="--state-dir",
             )
     if here.st_uid == os.geteuid() and here.st_mode & stat.S_IWOTH:
         folder.chmod(stat.S_IMODE(here.st_mode) & ~stat.S_IWOTH)
@@ -184,7 +184,7 @@ class FolderLock:
         what: str,
         *,
         name: str = "lock",
-        fix: str = "stop that process, or choose another folder with --dir",
+        fix: str = "stop that process, or choose another folder with --state-dir",
     ) -> None:
         """Create the lock without acquiring it.
 
@@ -212,7 +212,7 @@ class FolderLock:
         except OSError as error:
             raise ConfigError(
                 f"cannot use the state directory {self._folder}: {error.strerror}",
-                fix="choose a folder that is writable, or omit --dir",
+                fix="choose a folder that is writable, or omit --state-dir",
                 item=str(self._folder),
             ) from error
         try:

@@ -127,7 +127,7 @@ class Context:
         except OSError as error:
             raise ConfigError(
                 f"cannot write the context file {self.path}: {error.strerror}",
-                fix="choose another folder with --dir",
+                fix="choose another folder with --state-dir",
                 item=str(self.path),
             ) from error
         if link:

@@ -227,7 +227,7 @@ class Node:
         telemetry = (
             None if otlp is None else TelemetrySettings.from_environ(os.environ).with_endpoint(otlp, "otlp")
         )
-        options = {"name": name, "nats": nats, "creds": _path_text(creds), "dir": _path_text(state_dir)}
+        options = {"name": name, "nats": nats, "creds": _path_text(creds), "state_dir": _path_text(state_dir)}
         mesh_context, chosen = find_mesh(context, None if config is None else Path(config), options)
         name = chosen.name
         if name and mesh_context.authority_dir is None and of_fleet(name, mesh_context.member):

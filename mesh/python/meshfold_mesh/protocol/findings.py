@@ -55,7 +55,11 @@ _OVERDUE: Final = {
         "start the voters that are offline, and check their clocks",
     ),
     "identity": ("its identity", 45, "check that it can reach a voter"),
-    "join_token": ("the last token of a fleet", 7, "if more nodes are to join, run `meshfold invite` again"),
+    "join_token": (
+        "the last token of a fleet",
+        7,
+        "if more nodes are to join, run `meshfold node invite` again",
+    ),
 }
 #: The maximum nodes that a problem lists for each version.
 NAMES_MAX: Final = 5
@@ -243,10 +247,10 @@ def _of_losses(report: Report) -> Iterator[Problem]:
     name = report.name
     if report.failures:
         text = f"exceptions in observers or operators since the start: {report.failures} at {name}"
-        yield Problem(ProblemKind.FAILURES, name, "", text, "see `meshfold exceptions`", "warning")
+        yield Problem(ProblemKind.FAILURES, name, "", text, "see `meshfold status --exceptions`", "warning")
     if report.totals.unexplained:
         text = f"{name}: {report.totals.unexplained} events are unexplained"
-        yield Problem(ProblemKind.UNEXPLAINED, name, "", text, "see `meshfold audit flow`", "warning")
+        yield Problem(ProblemKind.UNEXPLAINED, name, "", text, "see `meshfold status --flow`", "warning")
     yield from _of_task_losses(report)
     yield from _of_spans(report)
 
@@ -431,5 +435,5 @@ def backlog_problems(node: str, rows: Rows) -> list[Problem]:
             texts[f"{queue.waiting} events of {queue.route} are waiting in a {queue.kind} of {node}"] = (
                 queue.route
             )
-    fix = "see `meshfold top --sort lag`"
+    fix = "see `meshfold route top --sort lag`"
     return [Problem(ProblemKind.BACKLOG, node, route, text, fix, "warning") for text, route in texts.items()]

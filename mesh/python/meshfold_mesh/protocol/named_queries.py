@@ -1,4 +1,4 @@
-"""Queries by name, for interactive use: `meshfold query`, and `NodeAdmin.query` in a notebook."""
+"""Queries by name, for interactive use: `meshfold node query`, and `NodeAdmin.query` in a notebook."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ def files_by_role(rules: MeshRules, files: Mapping[str, str], revision: int) -> 
     """
     if set(files) != set(rules.gateway_paths):
         named = ", ".join(rules.gateway_paths) or "none"
-        fix = "apply them with `meshfold apply`"
+        fix = "apply them with `meshfold rules apply`"
         raise ConfigError(f"the rules come without their gateway files: {named}", fix=fix, item="files")
     if (size_bytes := sum(len(text.encode()) for text in files.values())) > FILES_BYTES_MAX:
         raise ConfigError(

@@ -46,7 +46,7 @@ def missing_secrecy_rule(node: str, address: Address, secrecy: str) -> GrantDeni
     return GrantDenied(
         f'{node} declares {route} with secrecy="{secrecy}", which the rules do not allow',
         fix=f'use the default secrecy, or add `{secrecy} = ["{route}"]` to the table [secrecy] of rules.toml'
-        " and run `meshfold apply`",
+        " and run `meshfold rules apply`",
         principal=node,
         action="secrecy",
         route=address.text,

@@ -61,7 +61,7 @@ class StreamRules:
         raise WiringError(
             f"the inputs of one reader must be in one stream, but {places}",
             fix=f"list {quoted} only under `{target}` in the table [streams] of rules.toml,"
-            " and run `meshfold apply`",
+            " and run `meshfold rules apply`",
             item=outside[0],
         )
 

@@ -184,7 +184,7 @@ def advice(node: str, action: Action, pattern: str, election: str = "") -> str:
     :param election: the name of the election, for LEAD
     """
     line = _line_for(action, pattern, election)
-    return f"to allow it, add `{line}` to a role of {node} in rules.toml, and run `meshfold apply`"
+    return f"to allow it, add `{line}` to a role of {node} in rules.toml, and run `meshfold rules apply`"
 
 
 def _line_for(action: Action, pattern: str, election: str) -> str:

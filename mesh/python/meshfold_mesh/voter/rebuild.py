@@ -60,7 +60,7 @@ MAY_BE_LOST: Final = (
         " you know, and revoke again"
     ),
     "grants and members: running nodes present theirs again; others may have to join again",
-    "later revisions of the rules: compare with `meshfold plan`, and apply them again",
+    "later revisions of the rules: compare with `meshfold rules plan`, and apply them again",
     "values that applications wrote to the control log",
     "keys of later epochs, and with them the stored events of that time",
     "uses of join tokens, so all tokens are withdrawn",
@@ -125,7 +125,9 @@ def rebuild(
 
 def _no_voter(name: str) -> ConfigError:
     return ConfigError(
-        f"{name} has no control log here", fix="name the folder of a voter, or of its backup", item="--dir"
+        f"{name} has no control log here",
+        fix="name the folder of a voter, or of its backup",
+        item="--state-dir",
     )
 
 

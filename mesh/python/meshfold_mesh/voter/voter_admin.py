@@ -265,7 +265,7 @@ class VoterAdmin:
         if member is None:
             raise ConfigError(
                 f"no member named {name!r}",
-                fix=f"invite it with `meshfold invite {name}`, and wait until `meshfold status` lists it",
+                fix=f"run `meshfold node invite {name}`, and wait until `meshfold status` lists it",
                 item=name,
             )
         return member

@@ -1,4 +1,4 @@
-"""`meshfold api`: run a node that serves the HTTP API."""
+"""`meshfold node api`: run a node that serves the HTTP API."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def api(
     Clients need a token from `meshfold token create`. The OpenAPI document is at /v1/openapi.json. This node
     sees the events of its clients in plaintext. `meshfold node run --app api` is equivalent.
 
-    Example: meshfold api --listen 0.0.0.0:8443 --cert api.pem --key api.key
+    Example: meshfold node api --listen 0.0.0.0:8443 --cert api.pem --key api.key
     """
     from meshfold_mesh.member.config.find_mesh import find_mesh
     from meshfold_ops.cli.node_run import run_in_foreground
 
     context, settings = find_mesh(call.context, None, call.options())
     options = {
-        "dir": str(context.state_dir),
+        "state_dir": str(context.state_dir),
         "name": name or settings.name or (None if context.authority_dir else context.member) or "api",
         "app": "api",
         "health_listen": health_listen,

@@ -1,4 +1,4 @@
-"""Starts the HTTP API for `meshfold api`, `meshfold node run --app api` and `meshfold up --api`."""
+"""Starts the HTTP API for `meshfold node api`, `meshfold node run --app api` and `meshfold up --api`."""
 
 from __future__ import annotations
 

@@ -18,14 +18,11 @@ from meshfold_core.logs import printable_traceback
 from meshfold_core.model.registry import ExitCode
 from meshfold_ops.cli import (
     api,
+    audit,
     backup,
     calls,
     consumers,
     control,
-    doctor,
-    effects,
-    exceptions,
-    expiry,
     grants,
     keys,
     leader,
@@ -45,18 +42,15 @@ from meshfold_ops.cli import (
     store,
     tokens,
     top,
-    trace,
     ui,
     up,
     upgrade,
     voter_commands,
     why,
 )
-from meshfold_ops.cli.audit import log
-from meshfold_ops.cli.audit_flow import flow
 from meshfold_ops.cli.completion import completion, prepare
 from meshfold_ops.cli.options import AsJson
-from meshfold_ops.cli.overview import TASKS, ByTask, summarize
+from meshfold_ops.cli.overview import SUMMARIES, Overview, advice_for, summarize
 from meshfold_ops.cli.support import (
     drop_unwritable_output,
     emit,
@@ -72,57 +66,43 @@ __all__ = ("app", "command_tree", "run", "run_command")
 UsageProblem: Any = next(base for base in typer.BadParameter.__mro__ if base.__name__ == "UsageError")
 
 app = typer.Typer(
-    cls=ByTask,
+    cls=Overview,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    help="Run and operate a dataflow mesh over NATS. To try it on this machine, run: meshfold up --ui",
-    epilog="Run `meshfold COMMAND --help` to see the options of a command and an example.",
+    context_settings={"help_option_names": ["-h", "--help"]},
+    help="Run and operate a dataflow mesh over NATS. To try it: meshfold up --ui",
 )
-audit = typer.Typer(no_args_is_help=True, help="Check event accounting, and read the audit logs.")
-audit.command()(log)
-audit.command()(flow)
+rules_app = typer.Typer(no_args_is_help=True, help="Plan, apply and export the rules of the mesh.")
+for group, commands in (
+    (app, (up.up, ui.ui, status.status, why.why, members.init, completion)),
+    (rules_app, (rules.plan, rules.apply, rules.export)),
+    (members.node_app, (nodes.ls, nodes.approve, nodes.retire, nodes.rm, nodes.decide)),
+    (members.node_app, (service.install, api.api, query.query, audit.audit)),
+    (voter_commands.app, (backup.backup, backup.restore, recover.recover)),
+    (routes.app, (top.top,)),
+    (control.app, (leader.leader,)),
+):
+    for command in commands:
+        group.command()(command)
+app.command("call")(calls.call_function)
+app.add_typer(new.app, name="new")
 app.add_typer(routes.app, name="route")
-app.add_typer(grants.app, name="grant")
-app.add_typer(keys.app, name="key")
 app.add_typer(consumers.app, name="consumer")
 app.add_typer(queues.app, name="queue")
-app.add_typer(store.app, name="store")
-app.add_typer(links.app, name="link")
-app.add_typer(audit, name="audit")
-app.add_typer(control.app, name="control")
-app.add_typer(voter_commands.app, name="voter")
-app.add_typer(upgrade.app, name="upgrade")
 app.add_typer(networks.app, name="network")
 app.add_typer(packs.app, name="pack")
-app.add_typer(members.app)
 app.add_typer(members.node_app, name="node")
-app.command()(completion)
-for command in (nodes.ls, nodes.approve, nodes.retire, nodes.rm, nodes.decide):
-    members.node_app.command()(command)
-for command in (rules.plan, rules.apply, rules.export):
-    app.command()(command)
-app.command()(leader.leader)
-app.command()(recover.recover)
-app.command()(backup.backup)
-app.command()(backup.restore)
-app.add_typer(service.app, name="service")
-app.add_typer(new.app, name="new")
-app.command()(api.api)
-app.command("call")(calls.call_function)
+app.add_typer(rules_app, name="rules")
+app.add_typer(grants.app, name="grant")
 app.add_typer(tokens.app, name="token")
-app.command()(ui.ui)
-app.command()(top.top)
-app.command()(status.status)
-app.command()(trace.trace)
-app.command()(query.query)
-app.command()(up.up)
-app.command()(why.why)
-app.command()(effects.effects)
-app.command()(doctor.doctor)
-app.command()(exceptions.exceptions)
-app.command()(expiry.expiry)
+app.add_typer(keys.app, name="key")
+app.add_typer(links.app, name="link")
+app.add_typer(store.app, name="store")
+app.add_typer(voter_commands.app, name="voter")
+app.add_typer(control.app, name="control")
+app.add_typer(upgrade.app, name="upgrade")
 
 
 @app.command()
@@ -146,11 +126,11 @@ def version(as_json: AsJson = False) -> None:
     emit(document, as_json=as_json, lines=lambda _: [f"{key} {value}" for key, value in document.items()])
 
 
-@app.command()
+@members.node_app.command()
 def schema() -> None:
     """Print the JSON Schema of meshfold.toml.
 
-    Example: meshfold schema
+    Example: meshfold node schema
     """
     import json
 
@@ -177,15 +157,13 @@ def command_tree(first_word: str = "") -> Any:
     :param first_word: if it names a command, others may be left out, because building all of them is slow
     """
     root = copy.copy(app)
-    if any(first_word in names for names in TASKS.values()):
+    if first_word in SUMMARIES:
         root.registered_commands = [
             info
             for info in app.registered_commands
             if first_word in (info.name, getattr(info.callback, "__name__", None))
         ]
         root.registered_groups = [group for group in app.registered_groups if group.name == first_word]
-        if not root.registered_commands and not root.registered_groups:
-            root.add_typer(members.app)
     tree = typer.main.get_group(root)
     summarize(tree)
     return tree
@@ -204,7 +182,8 @@ def run_command(words: Sequence[str]) -> int:
         say(f"meshfold: {_one_line(error)}")
         return exit_code_of(error)
     except UsageProblem as error:
-        _say_lines(f"meshfold: {error.format_message()}" if words else error.format_message())
+        text = f"{error.format_message()} {advice_for(command_tree(), words)}".rstrip()
+        _say_lines(f"meshfold: {text}" if words else text)
         return ExitCode.UNUSABLE_INPUT
     except OSError as error:
         # Errors that no command handles, such as a full disk.

@@ -1,4 +1,4 @@
-"""`meshfold audit log`: show the audit logs of nodes."""
+"""`meshfold node audit`: show the audit logs of nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from meshfold_ops.cli.options import Invocation, on_mesh
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("log",)
+__all__ = ("audit",)
 
 COUNT_MAX = 2000
 
@@ -44,7 +44,7 @@ def _from_file(path: Path) -> AuditTail:
 
 
 @on_mesh
-def log(
+def audit(
     call: Invocation,
     node: Annotated[
         str | None, typer.Option("--node", help="query only this node; default: all online nodes")
@@ -62,7 +62,7 @@ def log(
     Each node reports its own log, which is not protected against changes. Exits with 1 if a node does not
     respond, or a line of a log cannot be read.
 
-    Example: meshfold audit log --denied
+    Example: meshfold node audit --denied
     """
 
     async def operation(client: Node) -> Responses[AuditTail]:

@@ -1,10 +1,10 @@
-"""`meshfold audit flow`: check that every event is accounted for at every reader."""
+"""`meshfold status --flow`: check that every event is accounted for at every reader."""
 
 from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import typer
 from msgspec import structs, to_builtins
@@ -14,26 +14,19 @@ from meshfold_mesh.protocol.consumers import task_label
 from meshfold_mesh.protocol.flow_totals import FlowAudit, lag_text, refetched_text
 from meshfold_mesh.protocol.route_rows import FlowRow, QueueRow
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
-from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.options import Invocation
 from meshfold_ops.lookup.consumers import listed_tasks
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("flow",)
+__all__ = ("show_flow",)
 
 
-@on_mesh
-def flow(call: Invocation) -> None:
-    """Check that offered = delivered + dropped + dead letters + pending for every route and reader.
+def show_flow(call: Invocation) -> NoReturn:
+    """Print a line for each run of a producer and each reader, and exit.
 
-    The output has one line for each run of a producer. A reader inside a node, such as a stream, is listed
-    only if it has dropped or pending events. Dead letters are shown only if there are any. They count as
-    dropped when they are discarded.
-
-    Exits with 1 if events are unexplained or a node does not respond.
-
-    Example: meshfold audit flow
+    A reader inside a node, such as a stream, is listed only if it has dropped or pending events.
     """
     audit = call.run(_audit)
     document = to_builtins(audit)

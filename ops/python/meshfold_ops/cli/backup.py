@@ -1,4 +1,4 @@
-"""`meshfold backup` and `meshfold restore`: save and restore the state of a voter."""
+"""`meshfold voter backup` and `meshfold voter restore`: save and restore the state of a voter."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ File = Annotated[Path, typer.Argument(help="path of the backup file")]
 
 def backup(
     file: File,
-    folder: Annotated[Path, typer.Option("--dir", help="state directory of a voter")],
+    folder: Annotated[Path, typer.Option("--state-dir", help="state directory of a voter")],
     as_json: AsJson = False,
 ) -> None:
     """Back up the keys and the control log of a voter to an encrypted file.
@@ -31,7 +31,7 @@ def backup(
     Only the root key can decrypt the file. The voter can keep running. Each voter also writes backups
     automatically, to `backups` in its state directory.
 
-    Example: meshfold backup mesh.backup --dir ./mesh
+    Example: meshfold voter backup mesh.backup --state-dir ./mesh
     """
     from meshfold_mesh.member.enrolment.backup_file import create_backup
 
@@ -61,7 +61,7 @@ def restore(
 
     Use this command when all voters are lost.
 
-    Example: meshfold restore mesh.backup --dir ./mesh --key-file ./root.key --yes
+    Example: meshfold voter restore mesh.backup --state-dir ./mesh --key-file ./root.key --yes
     """
     from meshfold_mesh.member.enrolment.backup_file import BACKUP_BYTES_MAX, open_backup
     from meshfold_mesh.voter.rebuild import MAY_BE_LOST
@@ -81,7 +81,7 @@ def restore(
         *(f"restoring it retires the voter {name}" for name in rebuilt.retired),
         "changes made after the backup are lost:",
         *(f"  {text}" for text in MAY_BE_LOST),
-        f"start it: meshfold node run --dir {folder}"
+        f"start it: meshfold node run --state-dir {folder}"
         if yes
         else "nothing was restored: run the command again with --yes",
     ]

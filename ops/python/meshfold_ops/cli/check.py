@@ -1,4 +1,4 @@
-"""The result type of the checks that `meshfold doctor` runs."""
+"""The result type of the checks that `meshfold status --checks` runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class CheckResult(Record, frozen=True):
 
     @property
     def line(self) -> str:
-        """The line that `meshfold doctor` prints for this result."""
+        """The line that `meshfold status --checks` prints for this result."""
         verdict = "warn" if self.warn else "ok  " if self.ok else "FAIL"
         return f"{verdict} {self.name}: {self.detail}" + (f" - {self.fix}" if self.fix else "")
 

@@ -1,4 +1,4 @@
-"""The list of checks that `meshfold doctor` runs, and the checks of the local machine."""
+"""The list of checks that `meshfold status --checks` runs, and the checks of the local machine."""
 
 from __future__ import annotations
 

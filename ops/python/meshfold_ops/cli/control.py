@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 __all__ = ("app",)
 
 
-app = typer.Typer(no_args_is_help=True, help="Manage the keys that applications store in the control log.")
+app = typer.Typer(
+    no_args_is_help=True, help="Show leaders, and manage the keys that applications store in the control log."
+)
 Prefix = Annotated[str, typer.Argument(help="key prefix, such as app/edge/")]
 
 

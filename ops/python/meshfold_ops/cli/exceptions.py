@@ -1,9 +1,9 @@
-"""`meshfold exceptions`: show the recent exceptions of application code on all nodes."""
+"""`meshfold status --exceptions`: show the recent exceptions of application code on all nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, NoReturn
 
 import typer
 
@@ -11,12 +11,12 @@ from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.call import NOTHING, Responses
 from meshfold_mesh.protocol.node_queries import EXCEPTIONS, RecentExceptions
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
-from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.options import Invocation
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("exceptions",)
+__all__ = ("show_exceptions",)
 
 
 def _lines(responses: dict[str, RecentExceptions]) -> Iterator[str]:
@@ -30,17 +30,8 @@ def _lines(responses: dict[str, RecentExceptions]) -> Iterator[str]:
             yield from (f"    {line}" for line in (row.traceback or row.text).split("\n"))
 
 
-@on_mesh
-def exceptions(
-    call: Invocation, node: Annotated[str | None, typer.Option("--node", help="query only this node")] = None
-) -> None:
-    """Show recent exceptions of handlers, connectors and links, with tracebacks.
-
-    An exception can contain any value, so this command requires permission to read all routes or to
-    administer the mesh. Exits with 1 if a node does not respond.
-
-    Example: meshfold exceptions --node billing
-    """
+def show_exceptions(call: Invocation, node: str | None) -> NoReturn:
+    """Print them, and exit."""
 
     async def operation(client: Node) -> Responses[RecentExceptions]:
         if node is None:

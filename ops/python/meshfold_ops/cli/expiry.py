@@ -1,10 +1,10 @@
-"""`meshfold expiry`: list the credentials and keys that expire, and who renews them."""
+"""`meshfold status --expiry`: list the credentials and keys that expire, and who renews them."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, NoReturn
 
 import typer
 
@@ -14,12 +14,12 @@ from meshfold_mesh.protocol.keys import KEY_LIST
 from meshfold_mesh.protocol.members import INVITE_LIST, MEMBER_LIST
 from meshfold_mesh.protocol.report import Report
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
-from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.options import Invocation
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("Expiry", "ExpiryEntry", "expiry")
+__all__ = ("Expiry", "ExpiryEntry", "show_expiry")
 
 Renewer = Literal["voters", "you", "nobody"]
 #: Who renews each kind of connection credential.
@@ -45,22 +45,15 @@ class ExpiryEntry(Record, frozen=True):
 
 
 class Expiry(Record, frozen=True):
-    """The output of `meshfold expiry`."""
+    """The output of `meshfold status --expiry`."""
 
     #: the items that the voters renew, then the others; each group is sorted by expiry
     ends: list[ExpiryEntry]
     silent: tuple[str, ...]
 
 
-@on_mesh
-def expiry(call: Invocation) -> None:
-    """List when credentials, grants and keys expire, and who renews them.
-
-    Items that the voters do not renew are listed last. Logins and TLS certificates are listed only for
-    running nodes. Exits with 1 if a node does not respond.
-
-    Example: meshfold expiry --json
-    """
+def show_expiry(call: Invocation) -> NoReturn:
+    """Print them, and exit. Those that the voters do not renew come last."""
     state = call.run(_expiry_of)
     call.emit(state, _lines)
     raise typer.Exit(exit_code(state.silent))

@@ -299,7 +299,7 @@ def attenuate(
     ] = "1d",
     caveat: Caveats = None,
     folder: Annotated[
-        Path | None, typer.Option("--dir", help="state directory of the node that holds the grant")
+        Path | None, typer.Option("--state-dir", help="state directory of the node that holds the grant")
     ] = None,
     out: Annotated[
         Path | None, typer.Option("--out", help="write the grant to this file; default: print it in hex")
@@ -310,7 +310,7 @@ def attenuate(
     The new grant is signed with the holder's own key, so no voter, issuer or network connection is needed.
     The recipient saves it in its state directory as NAME.grant.
 
-    Example: meshfold grant attenuate 3f2a edc0... edge/host/cpu --action META_READ --for 1h --dir ./node
+    Example: meshfold grant attenuate 3f2a edc0... edge/host/cpu --action META_READ --for 1h --state-dir edge
     """
     from meshfold_mesh.member.enrolment import attenuate_from
 

@@ -1,4 +1,4 @@
-"""`meshfold leader`: show the leader of a group, or make it step down."""
+"""`meshfold control leader`: show the leader of a group, or make it step down."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def leader(
 
     Exits with 1 if the group has no leader.
 
-    Example: meshfold leader pressure --step-down
+    Example: meshfold control leader pressure --step-down
     """
 
     def lines(row: GroupRow) -> list[str]:

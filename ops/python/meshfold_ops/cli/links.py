@@ -177,7 +177,7 @@ def run(
     if not name.startswith(LINK_PREFIX):
         fix = f"run it at a voter, or on a node that has joined as {LINK_PREFIX}NAME"
         raise ConfigError(f"{name} cannot run the links", fix=fix, item="--name")
-    options = {"dir": str(context.state_dir), "name": name, "health_listen": health_listen}
+    options = {"state_dir": str(context.state_dir), "name": name, "health_listen": health_listen}
     run_in_foreground(None, call.options() | options, math.inf, announces=False)
 
 

@@ -35,12 +35,11 @@ if TYPE_CHECKING:
     from meshfold_mesh.member.enrolment.invites import Invites
     from meshfold_mesh.node import Node
 
-__all__ = ("app", "node_app")
+__all__ = ("init", "node_app")
 
-app = typer.Typer()
 node_app = typer.Typer(no_args_is_help=True, help="Run a node, and manage the members of the mesh.")
 node_app.command("health")(health)
-Folder = Annotated[Path, typer.Option("--dir", help="state directory; created if it does not exist")]
+Folder = Annotated[Path, typer.Option("--state-dir", help="state directory; created if it does not exist")]
 Server = Annotated[
     str | None,
     typer.Option(
@@ -101,7 +100,6 @@ IsOpen = Annotated[
 ]
 
 
-@app.command()
 def init(
     folder: Folder,
     mesh: Annotated[str, typer.Option("--mesh", help="name of the mesh")] = "mesh",
@@ -144,7 +142,7 @@ def init(
     The first voter runs from the given directory. Each additional voter gets a subdirectory, which you move
     to its machine.
 
-    Example: meshfold init --dir ./mesh --key-file ./root.key --nats nats://broker:4222
+    Example: meshfold init --state-dir ./mesh --key-file ./root.key --nats nats://broker:4222
     """
     from meshfold_mesh.member.enrolment.init_mesh import init_mesh
     from meshfold_mesh.member.grace import check_grace
@@ -187,7 +185,7 @@ def _show_new_mesh(
         "voters": [{"name": made_voter.name, "id": made_voter.tag.hex()} for made_voter in created.voters],
         "carry": [str(path) for path in created.voter_folders],
         "fingerprint": created.fingerprint,
-        "dir": str(folder),
+        "state_dir": str(folder),
         "server_config": str(cluster_config or server_config or folder / SERVER_CONF),
     }
     emit(
@@ -197,17 +195,17 @@ def _show_new_mesh(
             f"mesh {created.context.mesh} in {folder}; authority {created.fingerprint[:16]}",
             f"start a server:  nats-server -c {shown['server_config']}"
             if cluster_config is None
-            else f"on each server's host: meshfold service install --nats-config {cluster_config}",
-            f"start the voter: meshfold node run --dir {folder}",
+            else f"on each server's host: meshfold node install --nats-config {cluster_config}",
+            f"start the voter: meshfold node run --state-dir {folder}",
             *(
                 f"move {path} to the machine of that voter, and start it there:"
-                " meshfold node run --dir FOLDER"
+                " meshfold node run --state-dir FOLDER"
                 for path in created.voter_folders
             ),
             "the mesh is open: every node may read everything and lead every election"
             if is_open
-            else f"set permissions: meshfold apply rules.toml --context {folder}/context.json",
-            f"invite a node:   meshfold invite NAME --context {folder}/context.json",
+            else f"set permissions: meshfold rules apply rules.toml --context {folder}/context.json",
+            f"invite a node:   meshfold node invite NAME --context {folder}/context.json",
         ],
     )
 
@@ -292,7 +290,7 @@ def _list_or_withdraw(
     )
 
 
-@app.command()
+@node_app.command()
 def invite(
     name: Annotated[str | None, typer.Argument(help="name of the new node")] = None,
     for_: Annotated[str, typer.Option("--for", help="how long the token is valid")] = "24h",
@@ -332,7 +330,7 @@ def invite(
     With --uses, several nodes can join with one token, each under a unique name. Use this for a Deployment
     with replicas.
 
-    Example: meshfold invite edge-1 --for 1h --out edge-1.token
+    Example: meshfold node invite edge-1 --for 1h --out edge-1.token
     """
     from msgspec import structs
 
@@ -398,7 +396,7 @@ def _token_text(token_file: Path | None) -> str:
     return sys.stdin.read(TOKEN_TEXT_MAX + 2)
 
 
-@app.command()
+@node_app.command()
 def join(
     folder: Folder,
     token_file: Annotated[
@@ -417,7 +415,7 @@ def join(
     The token is read from --token-file, MESHFOLD_JOIN_TOKEN or stdin. If joining is interrupted, run the
     command again to resume.
 
-    Example: meshfold join --dir ./edge-1 --token-file edge-1.token
+    Example: meshfold node join --state-dir ./edge-1 --token-file edge-1.token
     """
     import asyncio
 
@@ -438,10 +436,15 @@ def join(
     joined = asyncio.run(join_mesh(_token_text(token_file), folder, login=login, url=settings.nats, tls=tls))
     identity = joined.enrolment().identity
     emit(
-        {"mesh": joined.file.mesh, "node": identity.name, "id": identity.tag.hex(), "dir": str(joined.path)},
+        {
+            "mesh": joined.file.mesh,
+            "node": identity.name,
+            "id": identity.tag.hex(),
+            "state_dir": str(joined.path),
+        },
         as_json=as_json,
         lines=lambda shown: [
-            f"{shown['node']} joined {shown['mesh']}; run it: meshfold node run --dir {folder}"
+            f"{shown['node']} joined {shown['mesh']}; run it: meshfold node run --state-dir {folder}"
         ],
     )
 
@@ -455,7 +458,7 @@ def run(
         str | None,
         typer.Option("--name", help="name of the node; only for a directory that contains the authority"),
     ] = None,
-    folder: Annotated[Path | None, typer.Option("--dir", help="state directory of the node")] = None,
+    folder: Annotated[Path | None, typer.Option("--state-dir", help="state directory of the node")] = None,
     temporary_state: Annotated[
         bool,
         typer.Option(
@@ -503,14 +506,14 @@ def run(
 
     On SIGTERM or Ctrl-C, the node drains and exits.
 
-    Example: meshfold node run --dir ./edge-1 --app sampler
+    Example: meshfold node run --state-dir ./edge-1 --app sampler
     """
     with exit_on_interrupt():
         from meshfold_ops.cli.node_run import run_in_foreground
 
     options: dict[str, Any] = {
         "name": name,
-        "dir": str(folder) if folder else None,
+        "state_dir": str(folder) if folder else None,
         "temporary_state": temporary_state or None,
         "nats": nats,
         "creds": str(creds) if creds else None,

@@ -1,4 +1,4 @@
-"""The checks of `meshfold doctor` for the NATS server and for this machine's connection to the mesh.
+"""The checks of `meshfold status --checks` for the NATS server and for this machine's connection to the mesh.
 
 Each check is a pure function of the state that `inspect_mesh` collects.
 """

@@ -65,7 +65,7 @@ class RunTarget(NamedTuple):
         """
         from meshfold_ops.cli.node_run import find_node_folder
 
-        options = {"name": self.node, "dir": None if self.folder is None else str(self.folder)}
+        options = {"name": self.node, "state_dir": None if self.folder is None else str(self.folder)}
         return find_node_folder(self.call.context, self.config, options)
 
     def open_node(self) -> Node:
@@ -138,7 +138,7 @@ def run_gateway(
     if has_other_options or not where.has_node:
         raise ConfigError(
             f"{file} is a gateway, which stores its events and state in the state directory of a node",
-            fix="select the node with --node or --dir, and omit --store, --once and --watch",
+            fix="select the node with --node or --state-dir, and omit --store, --once and --watch",
             item="--node",
         )
     gateway = open_gateway(

@@ -53,7 +53,8 @@ def run(
         ),
     ] = None,
     folder: Annotated[
-        Path | None, typer.Option("--dir", help="state directory of that node, if it has already joined")
+        Path | None,
+        typer.Option("--state-dir", help="state directory of that node, if it has already joined"),
     ] = None,
     store: Annotated[Path | None, typer.Option(help="persist state and pending events in this file")] = None,
     allow_files: AllowFiles = None,
@@ -81,7 +82,7 @@ def run(
     The command prints a line for each value of an exposed output. On SIGTERM or Ctrl-C, it drains the network
     and exits. It exits with 1 if the network could not drain or, with --once, if a tick failed.
 
-    A gateway requires --node or --dir, and reloads its file when the file changes.
+    A gateway requires --node or --state-dir, and reloads its file when the file changes.
 
     Example: meshfold network run desk.toml --once
     """

@@ -56,8 +56,8 @@ def run_in_foreground(
     """
     settings = load_settings(config, options=options)
     configure_logs(settings.log_level, settings.log_format)
-    if settings.dir is None:
-        raise ConfigError("a node needs a state directory", fix="set one with --dir", item="dir")
+    if settings.state_dir is None:
+        raise ConfigError("a node needs a state directory", fix="set one with --state-dir", item="state_dir")
     gateway = _gateway_of(settings.app, config, options)
     if settings.app == "api":
         app = api_app(settings, as_json=as_json)
@@ -69,7 +69,9 @@ def run_in_foreground(
     # This one makes it stoppable while it joins and connects.
     while True:
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-        asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s, announces))
+        asyncio.run(
+            _run(config, options, settings, state_folder(Path(settings.state_dir)), app, wait_s, announces)
+        )
         if gateway is None or not gateway.pop_restart_request():
             return
 
@@ -85,7 +87,7 @@ def _gateway_of(app: str | None, config: Path | None, options: dict[str, Any]) -
     if app != "gateway":
         return open_gateway(Path(app), environment, lambda: find_node_folder(None, config, options))
     settings_file = config or os.environ.get("MESHFOLD_CONFIG")
-    state = load_settings(config, options=options).dir
+    state = load_settings(config, options=options).state_dir
     require_protected(environment, {"the settings": settings_file, "the state directory": state})
     gateway = AssignedGateway(
         environment, Path(settings_file).absolute().parent if settings_file else Path.cwd()
@@ -196,8 +198,8 @@ async def _join(settings: NodeSettings, folder: Path, wait_s: float) -> None:
     if not text:
         raise ConfigError(
             f"no node has joined a mesh in {folder}",
-            fix="set MESHFOLD_JOIN_TOKEN or pass --token-file; `meshfold invite` creates tokens",
-            item="dir",
+            fix="set MESHFOLD_JOIN_TOKEN or pass --token-file; `meshfold node invite` creates tokens",
+            item="state_dir",
         )
     login = configured_login(settings)
     tls = configured_tls(settings)

@@ -98,7 +98,7 @@ def retire(call: Invocation, node: MemberArgument) -> None:
             f"{response.name} {response.id} is retired; policy epoch {response.policy_epoch}",
             "events that it had recorded and not sent will not be accepted",
             *(
-                f"a token can admit it again; to prevent that: meshfold invite --withdraw {token[:16]}"
+                f"a token can admit it again; to prevent that: meshfold node invite --withdraw {token[:16]}"
                 for token in response.tokens
             ),
         ],

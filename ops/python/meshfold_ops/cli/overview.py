@@ -1,45 +1,90 @@
-"""The command lists in `--help`, grouped by task and with summaries that are never truncated."""
+"""The list of commands in `--help`, and the advice for a command that does not exist."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Any, Final
 
 from typer.core import TyperGroup
 
-__all__ = ("TASKS", "ByTask", "summarize")
+__all__ = ("SUMMARIES", "Overview", "advice_for", "summarize")
 
-#: All top-level commands, in the order in which the help lists them.
-TASKS: Final = {
-    "Development": ("up", "new", "ui", "call", "network", "pack"),
-    "Monitoring": ("status", "top", "route", "query"),
-    "Troubleshooting": ("doctor", "exceptions", "why", "effects", "trace", "audit"),
-    "Consumers and storage": ("consumer", "queue", "store", "leader", "control"),
-    "Nodes and sites": ("init", "invite", "join", "node", "voter", "service", "api", "link", "upgrade"),
-    "Access control": ("plan", "apply", "export", "grant", "token", "key", "expiry"),
-    "Backup and recovery": ("backup", "restore", "recover"),
-    "Other commands": ("version", "schema", "completion"),
+#: All top-level commands, in the order of the help. Each summary fits on one line of 80 columns.
+SUMMARIES: Final = {
+    "up": "Run a development mesh on this machine.",
+    "new": "Create a project from a template.",
+    "ui": "Serve the web console.",
+    "status": "Show the nodes and problems of the mesh.",
+    "why": "Show the causes, the effects or the spans of an event.",
+    "call": "Call a function that a node serves.",
+    "route": "List, watch, write and export routes.",
+    "consumer": "List, rewind and repair handlers, pipelines and sinks.",
+    "queue": "Remove jobs from work queues.",
+    "network": "Check and run gateway files and networks of actors.",
+    "pack": "Build and load packs of templates.",
+    "init": "Create a mesh for production.",
+    "node": "Invite, join, run, install and retire nodes.",
+    "rules": "Plan, apply and export the rules: who may do what.",
+    "grant": "Issue, explain and revoke capability grants.",
+    "token": "Manage the bearer tokens of the HTTP API.",
+    "key": "List, rotate and shred encryption keys.",
+    "link": "Manage links to other sites.",
+    "store": "Show, limit and back up the storage of durable routes.",
+    "voter": "Add, remove, back up and restore voters.",
+    "control": "Show leaders, and the keys in the control log.",
+    "upgrade": "Follow and finish an upgrade of Meshfold.",
+    "version": "Print the versions of Meshfold and NATS.",
+    "completion": "Print the completion script for a shell.",
 }
+#: For the commands of earlier releases and of other tools, unless a group has one with that name.
+_SUCCESSORS: Final = {
+    "audit flow": "status --flow",
+    "audit log": "node audit",
+    "consumer reset": "consumer rewind",
+    "doctor": "status --checks",
+    "effects": "why --effects",
+    "exceptions": "status --exceptions",
+    "expiry": "status --expiry",
+    "logs": "status --exceptions",
+    "pack inspect": "pack show",
+    "pipeline": "consumer",
+    "route history": "route export",
+    "route tail": "route watch",
+    "service": "node install",
+    "topic": "route",
+    "trace": "why --spans",
+}
+_VERBS: Final = {"list": "ls", "remove": "rm", "delete": "rm", "describe": "show", "get": "show"}
 
 
-class ByTask(TyperGroup):
-    """The top-level command group, which lists its commands by task."""
+class Overview(TyperGroup):
+    """The top-level command group."""
 
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write a section for each task."""
-        width = max(map(len, self.commands))
-        for task, names in TASKS.items():
-            with formatter.section(task):
-                formatter.write_dl([(name.ljust(width), self.commands[name].short_help) for name in names])
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Return the commands in the order of the help."""
+        return [name for name in SUMMARIES if name in self.commands]
 
 
-def summarize(group: Any) -> None:
-    """Set the summary of every command in a group to the first sentence of its help.
+def summarize(root: Any) -> None:
+    """Set the summaries of all commands. In a group, Click would truncate their first sentences."""
+    for name, group in root.commands.items():
+        group.short_help = SUMMARIES[name]
+        for command in getattr(group, "commands", {}).values():
+            text = " ".join(command.help.split())
+            command.short_help = re.split(r"\.(?: |$)", text, maxsplit=1)[0] + "."
 
-    By default, Click truncates the summary to one line.
-    """
-    for command in group.commands.values():
-        text = " ".join(command.help.split())
-        command.short_help = re.split(r"\.(?: |$)", text, maxsplit=1)[0] + "."
-        if hasattr(command, "commands"):
-            summarize(command)
+
+def advice_for(root: Any, words: Sequence[str]) -> str:
+    """Return what to write instead of a command line that was not understood, or an empty string."""
+    if any(word.partition("=")[0] == "--dir" for word in words):
+        return "Use --state-dir."
+    first, second = (*words, "", "")[:2]
+    groups = {name: getattr(group, "commands", {}) for name, group in root.commands.items()}
+    if successor := _SUCCESSORS.get(f"{first} {second}") or _SUCCESSORS.get(first):
+        found = [successor]
+    elif first in groups:
+        found = [f"{first} {_VERBS[second]}"] if _VERBS.get(second) in groups[first] else []
+    else:
+        found = [f"{name} {first}" for name, commands in groups.items() if first in commands]
+    return f"Use {' or '.join(f'`meshfold {line}`' for line in sorted(found))}." if found else ""

@@ -65,12 +65,12 @@ def build(
 
 
 @app.command()
-def inspect(file: File, config: Config = None, as_json: AsJson = False) -> None:
+def show(file: File, config: Config = None, as_json: AsJson = False) -> None:
     """Verify a pack, and show its templates and signers.
 
     No code from the pack is run.
 
-    Example: meshfold pack inspect units-1.0.0.mfpack
+    Example: meshfold pack show units-1.0.0.mfpack
     """
     from meshfold_ops.packs.pack import Pack
     from meshfold_ops.packs.store import Packs

@@ -1,4 +1,4 @@
-"""The checks of `meshfold doctor` that report the problems of a mesh.
+"""The checks of `meshfold status --checks` that report the problems of a mesh.
 
 Each problem appears in exactly one check.
 """
@@ -31,8 +31,8 @@ _VOTERS_FIX: Final = (
     " --key-file FILE"
 )
 _BACKLOG_FIX: Final = (
-    "run `meshfold top --sort lag`. A reader is too slow if it lags, has queued events or has no credit."
-    " Otherwise check the producer and the broker"
+    "run `meshfold route top --sort lag`. A reader is too slow if it lags, has queued events or has no"
+    " credit. Otherwise check the producer and the broker"
 )
 
 

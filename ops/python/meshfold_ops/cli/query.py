@@ -1,4 +1,4 @@
-"""`meshfold query`: send any graph query to one node or to all."""
+"""`meshfold node query`: send any graph query to one node or to all."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def query(
 
     Exits with 1 if a node does not respond.
 
-    Example: meshfold query describe route=edge/host/cpu --node edge
+    Example: meshfold node query describe route=edge/host/cpu --node edge
     """
     # Reject an invalid query before contacting any node.
     query, request = named_query(

@@ -1,4 +1,4 @@
-"""`meshfold recover`: truncate a control log at its damaged end."""
+"""`meshfold voter recover`: truncate a control log at its damaged end."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def recover(
     All entries from the point of damage on are lost. The policy that the voter has saved separately,
     including its revocations, is preserved.
 
-    Example: meshfold recover ./mesh --recover-to 4891
+    Example: meshfold voter recover ./mesh --recover-to 4891
     """
     from meshfold_consensus.repair import discard_damage
 
@@ -40,7 +40,7 @@ def recover(
     if not logs:
         raise ConfigError(
             f"there is no control log in {folder}",
-            fix="pass the directory that you gave to `meshfold up --dir` or `meshfold node run --dir`",
+            fix="pass the --state-dir of `meshfold up` or `meshfold node run`",
             item=str(folder),
         )
     if len(logs) > 1:

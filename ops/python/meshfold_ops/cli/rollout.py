@@ -1,4 +1,4 @@
-"""The gateway files in `meshfold plan` and `apply`: what changes, and what each node does with it."""
+"""The gateway files in `meshfold rules plan` and `apply`: what changes, and what each node does with it."""
 
 from __future__ import annotations
 

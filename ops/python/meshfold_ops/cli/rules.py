@@ -1,4 +1,4 @@
-"""`meshfold plan`, `apply` and `export`: manage the rules of a mesh as a file."""
+"""`meshfold rules plan`, `apply` and `export`: manage the rules of a mesh as a file."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ RulesFile = Annotated[Path, typer.Argument(help="path of the rules file")]
 
 
 class RulesReport(RulesPlan, frozen=True, kw_only=True):
-    """The output of `meshfold plan` and `apply`."""
+    """The output of `meshfold rules plan` and `apply`."""
 
     #: a unified diff of the gateway files and the variables
     diff: list[str]
@@ -78,7 +78,7 @@ def plan(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
     The plan shows which members would gain or lose permissions, which keys would be rotated, and how the
     gateway files differ. Each online gateway checks its new file. Exits with 1 if one would reject it.
 
-    Example: meshfold plan rules.toml
+    Example: meshfold rules plan rules.toml
     """
     request = _read(file)
 
@@ -89,7 +89,7 @@ def plan(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
         return RulesReport(**structs.asdict(plan), diff=files.differences(), gateways=gateways)
 
     def lines(plan: RulesReport) -> list[str]:
-        outlook = [f"`meshfold apply` would write revision {plan.revision + 1}"] if plan.differs else []
+        outlook = [f"`meshfold rules apply` would write revision {plan.revision + 1}"] if plan.differs else []
         return [*_describe(plan), *outcome_lines(plan.gateways, is_applied=False), *outlook]
 
     _finish(call, call.run(preview), lines)
@@ -103,11 +103,11 @@ def apply(
 ) -> None:
     """Apply a rules file to the mesh, with the gateway files that it names.
 
-    After `meshfold plan`, the command fails if the mesh has changed since the plan was made. It exits with 1
+    After `meshfold rules plan`, the command fails if the mesh has changed since the plan. It exits with 1
     if an online gateway rejects its file, or does not confirm it in time. An offline gateway gets its file
     when it returns.
 
-    Example: meshfold apply rules.toml
+    Example: meshfold rules apply rules.toml
     """
     request = _read(file)
     wait_s = 0.0 if wait in ("0", "0s") else parse_duration(wait, "--wait")
@@ -150,7 +150,7 @@ def export(
 
     To roll back, apply the exported revision.
 
-    Example: meshfold export
+    Example: meshfold rules export
     """
     from meshfold_mesh.rules.parser import parse_rules
 

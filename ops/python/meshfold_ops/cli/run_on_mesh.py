@@ -40,7 +40,7 @@ def run_on_mesh(
         if publishing and mesh_context.member:
             # Two processes with the same identity would be reported as a cloned node.
             fix = (
-                "join another node with `meshfold invite` and `meshfold join`,"
+                "join another node with `meshfold node invite` and `meshfold node join`,"
                 " and pass its context.json as --context"
             )
             held.enter_context(

@@ -1,4 +1,4 @@
-"""`meshfold service`: run a node and a NATS server under systemd."""
+"""`meshfold node install`: run a node and a NATS server under systemd."""
 
 from __future__ import annotations
 
@@ -17,14 +17,11 @@ from meshfold_ops.cli.support import emit, say
 if TYPE_CHECKING:
     from meshfold_ops.deploy.systemd import Unit
 
-__all__ = ("app",)
-
-app = typer.Typer(no_args_is_help=True, help="Run a node and a NATS server under systemd.")
+__all__ = ("install",)
 
 FILE_BYTES_MAX: Final = 1024 * 1024
 
 
-@app.command()
 def install(
     options: Annotated[
         list[str] | None, typer.Argument(help="options for `meshfold node run`, after `--`")
@@ -53,7 +50,8 @@ def install(
         typer.Option("--user", help="user that runs the node; default: meshfold, or meshfold-UNIT"),
     ] = None,
     folder: Annotated[
-        Path | None, typer.Option("--dir", help="state directory of the node; default: /var/lib/USER/node")
+        Path | None,
+        typer.Option("--state-dir", help="state directory of the node; default: /var/lib/USER/node"),
     ] = None,
     out: Annotated[
         Path | None,
@@ -71,7 +69,7 @@ def install(
 
     Each unit runs as its own user, who cannot read the directories of the others. Run this command as root.
 
-    Example: meshfold service install --unit sensor --invite -- --app sampler
+    Example: meshfold node install --unit sensor --invite -- --app sampler
     """
     from meshfold_ops.deploy import host, systemd
 

@@ -6,17 +6,20 @@ import asyncio
 import shutil
 import sys
 import textwrap
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 from msgspec import field
 
-from meshfold_core.errors import MeshfoldError
+from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_mesh.protocol.call import NOTHING, Record
 from meshfold_mesh.protocol.leaders import GroupState, control_of, groups_of
 from meshfold_mesh.protocol.members import MEMBER_LIST
 from meshfold_mesh.protocol.problem import Problem, lines_of
 from meshfold_mesh.route_lookup.responses import require_response
+from meshfold_ops.cli.audit_flow import show_flow
+from meshfold_ops.cli.exceptions import show_exceptions
+from meshfold_ops.cli.expiry import show_expiry
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.problems import mesh_problems, problem_lines
@@ -63,19 +66,67 @@ class Status(Record, frozen=True, kw_only=True):
 
 
 @on_mesh
-def status(call: Invocation) -> None:
+def status(
+    call: Invocation,
+    checks: Annotated[
+        bool,
+        typer.Option("--checks", help="check the NATS server, this machine's clock and disk, and the mesh"),
+    ] = False,
+    monitor: Annotated[
+        str | None,
+        typer.Option(help="with --checks: the monitoring URL of the NATS server, for its settings"),
+    ] = None,
+    exceptions: Annotated[
+        bool, typer.Option("--exceptions", help="show recent exceptions, with their tracebacks")
+    ] = False,
+    node: Annotated[
+        str | None, typer.Option("--node", help="with --exceptions: query only this node")
+    ] = None,
+    flow: Annotated[
+        bool, typer.Option("--flow", help="account for the events of every route at every reader")
+    ] = False,
+    expiry: Annotated[
+        bool,
+        typer.Option("--expiry", help="list when credentials, grants and keys expire, and who renews them"),
+    ] = False,
+) -> None:
     """Show the nodes, leaders and open problems of the mesh.
 
     Exits with 1 if there is a problem, a node does not respond, or the voters have no leader. Warnings are
     printed too, but do not affect the exit code. Neither does a node that is offline within the
     `offline_max` of its role.
 
+    An exception can contain any value, so --exceptions requires permission to read all routes or to
+    administer the mesh. --flow checks that offered = delivered + dropped + dead letters + pending, and exits
+    with 1 if events are unexplained.
+
     Example: meshfold status
     """
+    checks |= monitor is not None
+    if checks + exceptions + flow + expiry > 1:
+        raise ConfigError("--checks, --exceptions, --flow and --expiry cannot be combined", fix="pass one")
+    if node is not None and not exceptions:
+        raise ConfigError("--node applies only to exceptions", fix="add --exceptions", item="--node")
+    if checks:
+        _show_checks(call, monitor)
+    if exceptions:
+        show_exceptions(call, node)
+    if flow:
+        show_flow(call)
+    if expiry:
+        show_expiry(call)
     state = call.run(status_of, needs_keys=False)
     call.emit(state, _on_screen if sys.stdout.isatty() else _lines)
     holds = control_of(state.groups).leader is not None and not state.problems
     raise typer.Exit(exit_code(state.silent, holds=holds))
+
+
+def _show_checks(call: Invocation, monitor: str | None) -> NoReturn:
+    from meshfold_ops.cli.checks import run_checks
+
+    checks = run_checks(call, monitor)
+    call.emit({"checks": checks}, lambda _: [check.line for check in checks])
+    raise typer.Exit(0 if all(check.ok for check in checks) else 1)
 
 
 async def status_of(node: Node) -> Status:

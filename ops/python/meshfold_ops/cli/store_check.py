@@ -1,4 +1,4 @@
-"""The JetStream check of `meshfold doctor`, which reports the failures that stored events survive."""
+"""The JetStream check of `meshfold status --checks`: the failures that stored events survive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`meshfold top`: rate, credit, lag and drops of the routes of a mesh."""
+"""`meshfold route top`: rate, credit, lag and drops of the routes of a mesh."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class _NodeState(Record, frozen=True):
 
 
 class TopSample(Record, frozen=True, kw_only=True):
-    """One sample of `meshfold top`."""
+    """One sample of `meshfold route top`."""
 
     routes: list[ReaderTotals]
     nodes: list[_NodeState]
@@ -150,7 +150,7 @@ def top(
     On a terminal, the view refreshes until you press Ctrl-C. Otherwise, and with --json, the command prints
     one sample and exits.
 
-    Example: meshfold top --sort lag
+    Example: meshfold route top --sort lag
     """
     every_s = parse_duration(every, "--every")
     if every_s < EVERY_S_MIN:

@@ -1,9 +1,9 @@
-"""`meshfold trace`: show a trace from the spans that the nodes retain, without a collector."""
+"""`meshfold why --spans`: show a trace from the spans that the nodes retain, without a collector."""
 
 from __future__ import annotations
 
 import re
-from typing import Annotated
+from typing import NoReturn
 
 import typer
 
@@ -12,10 +12,10 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_mesh.protocol.traces import Span, Trace, TraceQuery
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
-from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.options import Invocation
 from meshfold_ops.lookup.traces import find_spans
 
-__all__ = ("trace", "trace_query", "tree")
+__all__ = ("show_spans", "trace_query", "tree")
 
 
 def trace_query(text: str) -> TraceQuery:
@@ -32,19 +32,8 @@ def trace_query(text: str) -> TraceQuery:
         return TraceQuery(route=Address.parse(text).short)
 
 
-@on_mesh
-def trace(
-    call: Invocation,
-    what: Annotated[
-        str, typer.Argument(help="event id, trace id, or a route to show its newest traced event")
-    ],
-) -> None:
-    """Show the spans of a trace from all nodes as a tree.
-
-    Exits with 1 if no node retains the trace, or if a node does not respond.
-
-    Example: meshfold trace hub/host/pressure
-    """
+def show_spans(call: Invocation, what: str) -> NoReturn:
+    """Print the spans of an event, a trace, or the newest traced event of a route, and exit."""
     request = trace_query(what)
     document = call.run(lambda node: find_spans(node, request))
     silent = document.silent

@@ -45,7 +45,7 @@ def up(
     for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")] = None,
     as_json: AsJson = False,
     folder: Annotated[
-        Path | None, typer.Option("--dir", help="persist the state in this directory for the next run")
+        Path | None, typer.Option("--state-dir", help="persist the state in this directory for the next run")
     ] = None,
     log_level: LogLevel = None,
     log_format: LogFormat = None,

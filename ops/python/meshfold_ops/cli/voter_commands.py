@@ -137,7 +137,7 @@ def add(
 
 @app.command()
 @on_mesh
-def remove(
+def rm(
     call: Invocation,
     name: Voter,
     passphrase_file: PassphraseFile = None,
@@ -148,7 +148,7 @@ def remove(
 
     All keys are rotated, and the voter's issuer is revoked a minute later.
 
-    Example: meshfold voter remove hub-2 --key-file ./root.key
+    Example: meshfold voter rm hub-2 --key-file ./root.key
     """
     _change(call, lambda admin: admin.remove(name), passphrase_file, key_file, wait, removes=True)
 
@@ -222,7 +222,7 @@ def read_policy(path: Path | None) -> bytes:
 @app.command()
 def rebuild(
     folder: Annotated[
-        Path, typer.Option("--dir", help="state directory of the stopped voter, or a backup of it")
+        Path, typer.Option("--state-dir", help="state directory of the stopped voter, or a backup of it")
     ],
     name: Annotated[
         str | None, typer.Option("--name", help="name of the voter, if several run from the directory")
@@ -243,7 +243,7 @@ def rebuild(
 
     The given voter becomes the only voter, and all others are retired.
 
-    Example: meshfold voter rebuild --dir ./hub-2 --key-file ./root.key --yes
+    Example: meshfold voter rebuild --state-dir ./hub-2 --key-file ./root.key --yes
     """
     from meshfold_mesh.base.folders import check_links
     from meshfold_mesh.member.config.find_mesh import find_mesh
@@ -251,7 +251,7 @@ def rebuild(
     from meshfold_security import Identity
 
     check_links(folder)
-    context, _ = find_mesh(None, None, {"dir": str(folder)})
+    context, _ = find_mesh(None, None, {"state_dir": str(folder)})
     name = name or context.member or Identity.parse(context.voters[0]).name
     rebuilt = rebuilding.rebuild(
         context,
@@ -270,7 +270,7 @@ def rebuild(
             ),
             f"its log ends at entry {rebuilt.last_index}. Later changes may be lost:",
             *(f"- {line}" for line in rebuilding.MAY_BE_LOST),
-            f"start it: meshfold node run --dir {folder}"
+            f"start it: meshfold node run --state-dir {folder}"
             if yes
             else "nothing was changed; add --yes to rebuild",
         ],

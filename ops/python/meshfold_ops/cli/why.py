@@ -82,6 +82,14 @@ def why(
     values: Annotated[
         bool, typer.Option("--values", help="include keys and values in the exported trace")
     ] = False,
+    effects: Annotated[
+        bool,
+        typer.Option("--effects", help="show the events that it caused, as far as running nodes retain them"),
+    ] = False,
+    spans: Annotated[
+        bool,
+        typer.Option("--spans", help="show the spans of its trace; EVENT can also be a trace id or a route"),
+    ] = False,
 ) -> None:
     """Show the events that caused an event, across all nodes.
 
@@ -104,6 +112,14 @@ def why(
             fix="pass an event id, or use --route, --trace or --correlation",
             item="event",
         )
+    if effects or spans:
+        from meshfold_ops.cli.effects import show_effects
+        from meshfold_ops.cli.trace import show_spans
+
+        if event is None or (effects and spans) or export or otlp is not None:
+            fix = "pass one of them, and the id of one event"
+            raise ConfigError("--effects, --spans and --export show one event in different ways", fix=fix)
+        (show_effects if effects else show_spans)(call, event)
     settings = export_settings(otlp) if export or otlp is not None else None
     if values and settings is None:
         raise ConfigError("--values applies only to an exported trace", fix="add --export", item="--values")

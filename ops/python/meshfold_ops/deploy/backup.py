@@ -32,7 +32,7 @@ def restore_backup(
     :raises OSError: if the folder cannot be written
     """
     if folder.exists() and any(folder.iterdir()):
-        raise ConfigError(f"{folder} is not empty", fix="restore into a new folder", item="--dir")
+        raise ConfigError(f"{folder} is not empty", fix="restore into a new folder", item="--state-dir")
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
         fresh = Path(temporary) / "state"

@@ -52,7 +52,7 @@ def transfer_ownership(folder: Path, account: pwd.struct_passwd) -> None:
         raise ConfigError(
             f"{folder} is a symbolic link, or belongs to a user other than {account.pw_name}",
             fix=f"pass the real directory, and change its owner: chown -R {account.pw_name}: FOLDER",
-            item="--dir",
+            item="--state-dir",
         )
     folder.chmod(0o700)
     if owner == account.pw_uid:
@@ -87,10 +87,19 @@ def invite_at_voter(name: str) -> bytes:
     if not (folder / "authority").is_dir():
         raise ConfigError(
             f"there is no voter in {folder}",
-            fix="run `meshfold invite` at a voter, and pass the token with --token-file",
+            fix="run `meshfold node invite` at a voter, and pass the token with --token-file",
             item="--invite",
         )
-    command = (sys.executable, "-P", "-m", "meshfold", "invite", name, f"--context={folder}/context.json")
+    command = (
+        sys.executable,
+        "-P",
+        "-m",
+        "meshfold",
+        "node",
+        "invite",
+        name,
+        f"--context={folder}/context.json",
+    )
     return _run(*command, account=pwd.getpwuid(folder.stat().st_uid))
 
 

@@ -82,7 +82,7 @@ class _Response(msgspec.Struct):
 def _failed(why: str, err_code: int = 0) -> StoreUnavailable:
     return StoreUnavailable(
         f"JetStream refused: {why}",
-        fix="check the NATS servers with `meshfold doctor`, and run this command again",
+        fix="check the NATS servers with `meshfold status --checks`, and run this command again",
         path="jetstream",
         because="unsure",
         err_code=err_code,

@@ -161,7 +161,9 @@ def node_unit(
         # Units stop in the reverse order, so the node can still send its last events.
         after=f"{NATS_UNIT}.service",
         user=user,
-        command=_command(sys.executable, "-P", "-m", "meshfold", "node", "run", "--dir", folder, *options),
+        command=_command(
+            sys.executable, "-P", "-m", "meshfold", "node", "run", "--state-dir", folder, *options
+        ),
         more="\n".join(more),
     )
     return Unit(name, user, text, files)

@@ -25,7 +25,7 @@ __all__ = ("Broker",)
 
 #: The version of nats-server that it behaves like.
 VERSION: Final = "2.15.1"
-#: The settings of the embedded server that `meshfold doctor` checks.
+#: The settings of the embedded server that `meshfold status --checks` checks.
 _JETSTREAM_SETTINGS: Final = {"sync_interval": 120 * 10**9, "sync_always": True, "strict": True}
 
 

@@ -143,7 +143,7 @@ async def _apply(plant: Plant, file: str, factor: int) -> int:
     roles = f'[roles.site]\ngateway = "gateway.toml"\n{past}\n[variables."site-*"]\nfactor = {factor}'
     (folder / "rules.toml").write_text(plant.rules(roles=roles, nodes='site = ["site-*"]'))
     (folder / "gateway.toml").write_text(file)
-    result = await plant.mesh.command(f"apply {folder / 'rules.toml'} --wait 0 --json", check=False)
+    result = await plant.mesh.command(f"rules apply {folder / 'rules.toml'} --wait 0 --json", check=False)
     revision: int = json.loads(result.out)["revision"]
     return revision
 

@@ -1,4 +1,4 @@
-"""Property 6: `consumer ls`, `consumer show`, `status` and `audit flow` agree with each other,
+"""Property 6: `consumer ls`, `consumer show`, `status` and `status --flow` agree with each other,
 and with what was handled.
 """
 
@@ -46,14 +46,17 @@ def _disagreements(history: History, audit: Audit) -> Iterator[tuple[str, str]]:
                 f"`consumer ls` has {dead} dead letters, and `status` and `consumer show` have {others}",
             )
         if (in_flow := audit.dead_in_flow.get(consumer, 0)) > dead:
-            yield consumer, f"`consumer ls` has {dead} dead letters, and `audit flow` has {in_flow}"
+            yield consumer, f"`consumer ls` has {dead} dead letters, and `status --flow` has {in_flow}"
         if audit.is_idle and any(task.lag != 0 for task in tasks):
             yield consumer, f"nothing is left to do, but its lags are {[task.lag for task in tasks]}"
         missed = sum(task.missed for task in tasks)
         if audit.is_idle and consumer in expected and missed > (most := _not_done(history, consumer)):
             yield consumer, f"it counts {missed} readings as missed, but lacks only {most}"
     if audit.unexplained or (audit.is_idle and audit.pending):
-        yield "flow", f"`audit flow` has {audit.pending} pending and {audit.unexplained} unexplained events"
+        yield (
+            "flow",
+            f"`status --flow` has {audit.pending} pending and {audit.unexplained} unexplained events",
+        )
 
 
 def _not_done(history: History, consumer: str) -> int:

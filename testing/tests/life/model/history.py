@@ -143,10 +143,10 @@ class Audit(NamedTuple):
     #: the dead letters of each consumer in `status`, and of some in `consumer show`
     dead_in_status: dict[str, int]
     dead_shown: dict[str, int]
-    #: the sums of `audit flow`
+    #: the sums of `status --flow`
     pending: int
     unexplained: int
-    #: the dead letters of each consumer in `audit flow`, which has none for failed results
+    #: the dead letters of each consumer in `status --flow`, which has none for failed results
     dead_in_flow: dict[str, int]
 
 

@@ -34,7 +34,7 @@ class RemovedVoter(Neighbour):
         await mesh.command(f"voter add {STOLEN} --key-file {mesh.root_key}")
         folder = shutil.copytree(mesh.folder(STOLEN), mesh.root_key.with_name("thief"))
         self._authority = AuthorityFolder.open(folder / "authority")
-        self._context = find_mesh(None, None, {"dir": str(folder)})[0]
+        self._context = find_mesh(None, None, {"state_dir": str(folder)})[0]
         assert await accepted_keys(self._authority, self._context.url)
         voter = mesh.node(self.plant.voters[0])
         assert voter is not None
@@ -45,7 +45,7 @@ class RemovedVoter(Neighbour):
             mock.patch.object(broker_key_rotation, "HANDOVER_S", 0),
             mock.patch.object(former_issuers, "HANDOVER_S", 0),
         ):
-            await mesh.command(f"voter remove {STOLEN} --key-file {mesh.root_key}")
+            await mesh.command(f"voter rm {STOLEN} --key-file {mesh.root_key}")
             await mesh.stop(STOLEN)
             await mesh.command(f"node retire {STOLEN}")
             await mesh.until(lambda: issuer in voter.admin.policy.revoked and ours.broker_keys().oldest)

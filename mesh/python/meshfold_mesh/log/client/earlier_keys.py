@@ -96,7 +96,7 @@ class EarlierKeys:
         return GrantDenied(
             f"{identity.name} may not read the events of {route.text} that were stored before it was"
             " granted access",
-            fix=f"add `reads_since = {day}` to its role in rules.toml and run `meshfold apply`,"
+            fix=f"add `reads_since = {day}` to its role in rules.toml and run `meshfold rules apply`,"
             f" or grant temporary access: meshfold grant issue {identity.name} {target}{reading}"
             " --action REPLAY_READ",
             principal=identity.name,

@@ -199,7 +199,7 @@ class HistoryReader:
             raise scanner.refusal or GrantDenied(
                 f"this node may read nothing of {scanner.route.text} in this time range,"
                 " because its permission was granted later",
-                fix="add `reads_since` to its role in rules.toml, and run `meshfold apply`",
+                fix="add `reads_since` to its role in rules.toml, and run `meshfold rules apply`",
                 action="REPLAY_READ",
                 route=scanner.route.text,
             )

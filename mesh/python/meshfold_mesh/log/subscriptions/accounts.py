@@ -1,4 +1,4 @@
-"""Flow accounting for a store reader of one route, as shown by `meshfold audit flow`."""
+"""Flow accounting for a store reader of one route, as shown by `meshfold status --flow`."""
 
 from __future__ import annotations
 

@@ -41,16 +41,16 @@ def find_mesh(
         context = None
     settings = load_settings(config, environ=environ, options=options)
     chosen = context
-    if chosen is None and settings.dir is not None:
-        chosen = Path(settings.dir) / "context.json"
+    if chosen is None and settings.state_dir is not None:
+        chosen = Path(settings.state_dir) / "context.json"
         if not chosen.exists() and MemberFolder.exists(chosen.parent):
             # The folder of a voter that `meshfold init` created on another machine has no context yet.
             MemberFolder.open(chosen.parent).context().save(link=False)
         if not chosen.exists():
             raise ConfigError(
-                f"there is no mesh in {settings.dir}",
-                fix="create one with `meshfold init`, or join one with `meshfold join`",
-                item="dir",
+                f"there is no mesh in {settings.state_dir}",
+                fix="create one with `meshfold init`, or join one with `meshfold node join`",
+                item="state_dir",
             )
     loaded = Context.load(chosen if chosen is not None else environ.get("MESHFOLD_CONTEXT"))
     if loaded.embedded:

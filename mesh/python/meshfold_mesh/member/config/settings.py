@@ -7,7 +7,7 @@ user names it, never just because it is in the working directory. Relative paths
 its own folder.
 
 An unknown key, a wrong type or a syntax error in the file raises an error that names the line.
-`meshfold schema` prints the file's JSON Schema, which is generated from the same types.
+`meshfold node schema` prints the file's JSON Schema, which is generated from the same types.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ FILE_BYTES_MAX: Final = 1024 * 1024
 SHUTDOWN_TIMEOUT_S_MAX: Final = 86_400
 #: The settings of `[node]` that are paths.
 _PATHS: Final = (
-    "dir",
+    "state_dir",
     "creds",
     "nkey",
     "password_file",
@@ -75,7 +75,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     #: the node's name; a joined node has the name of its token
     name: str | None = None
     #: folder of the node's or the mesh's state
-    dir: str | None = None
+    state_dir: str | None = None
     #: whether that folder is lost when the node is replaced, as in a pod without a volume
     temporary_state: bool = False
     #: the server's URL, or several joined by commas; overrides the URL that the mesh provides
@@ -90,7 +90,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     ca: str | None = None
     cert: str | None = None
     key: str | None = None
-    #: file that holds a join token, used when `dir` holds no identity
+    #: file that holds a join token, used when `state_dir` holds no identity
     join_token_file: str | None = None
     #: what runs on the node: `sampler`, `reader`, `api`, a gateway file, or `package.module:function`
     app: str | None = None
@@ -102,7 +102,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     health_listen: str | None = None
     #: how long application code may continue when the node stops: seconds, or a string such as `2m`
     shutdown_timeout: float | str = SHUTDOWN_TIMEOUT_S
-    #: the options of the app `api`; see `meshfold api --help`
+    #: the options of the app `api`; see `meshfold node api --help`
     api_listen: str = "127.0.0.1:8090"
     api_cert: str | None = None
     api_key: str | None = None
@@ -177,7 +177,7 @@ _VARIABLES: Final = {
     "NATS_CERT": "cert",
     "NATS_KEY": "key",
     "MESHFOLD_NAME": "name",
-    "MESHFOLD_STATE_DIR": "dir",
+    "MESHFOLD_STATE_DIR": "state_dir",
     "MESHFOLD_TEMPORARY_STATE": "temporary_state",
     "MESHFOLD_NATS": "nats",
     "MESHFOLD_CREDS": "creds",
@@ -391,14 +391,14 @@ def _convert(document: dict[str, Any], path: Path | None) -> Settings:
         what, _, where = str(error).partition(" - at")
         named = re.search(r"`\$\.(?:node\.|packs\.|allow\.)?(\w+)", where)
         key = named[1] if named else "node"
-        raise refusal(key, f"{key}: {what}", "`meshfold schema` shows what goes where") from None
+        raise refusal(key, f"{key}: {what}", "`meshfold node schema` shows what goes where") from None
 
 
 def _nearest(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Suggest a known name that is similar, apart from the common prefix."""
     ends = sorted(candidate.removeprefix(prefix) for candidate in known if candidate.startswith(prefix))
     close = difflib.get_close_matches(name.removeprefix(prefix), ends, n=1)
-    if close:
+    if close := close or [end for end in ends if end.endswith(f"_{name}")]:
         return f"did you mean {prefix}{close[0]}?"
     return f"known: {', '.join(prefix + end for end in ends)}"
 

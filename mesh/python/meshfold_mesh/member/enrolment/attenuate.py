@@ -39,7 +39,7 @@ def attenuate_from(
     except (OSError, FrameRejected, ValueError) as error:
         raise ConfigError(
             f"cannot delegate a grant of {folder}: {error}",
-            fix="--dir names the folder of the node that holds it, and the public key has 64 hex digits",
+            fix="--state-dir is the folder of the node that holds it, and the public key has 64 hex digits",
             item=str(folder),
         ) from None
     if len(held) != 1:

@@ -60,7 +60,7 @@ def create_backup(folder: Path, now_ms: int) -> bytes:
     Format.STATE_FOLDER.check_folder(folder)
     if not (folder / "authority").is_dir() or not (folder / "voter").is_dir():
         raise ConfigError(
-            f"{folder} has no control log", fix="name the folder of a voter that has run", item="--dir"
+            f"{folder} has no control log", fix="name the folder of a voter that has run", item="--state-dir"
         )
     authority = AuthorityFolder.open(folder / "authority")
     key_path = authority.path / BACKUP_KEY
@@ -86,7 +86,7 @@ def _read_files(folder: Path) -> dict[str, bytes]:
             # Logs may have grown. Every other change replaces, adds or removes a file.
             if _inodes(folder) == before:
                 return files
-    raise ConfigError(f"the files in {folder} keep changing", fix="try again", item="--dir")
+    raise ConfigError(f"the files in {folder} keep changing", fix="try again", item="--state-dir")
 
 
 def _inodes(folder: Path) -> dict[str, int]:
@@ -95,7 +95,7 @@ def _inodes(folder: Path) -> dict[str, int]:
     paths = sorted(path for path in matching if path.is_file() and not path.name.startswith(LEFT_OUT))
     if sum(path.stat().st_size for path in paths) > BACKUP_BYTES_MAX // 2:
         raise ConfigError(
-            f"{folder} is too large for a backup", fix="move other files out of it", item="--dir"
+            f"{folder} is too large for a backup", fix="move other files out of it", item="--state-dir"
         )
     return {str(path.relative_to(folder)): path.stat().st_ino for path in paths}
 
@@ -118,7 +118,7 @@ def open_backup(raw: bytes, lock: RootLock, source: str) -> Backup:
     :raises UnsupportedFormat: if a newer version has written it
     """
     first_line = _FIRST_LINE.match(raw)
-    fix = "name a file that a voter or `meshfold backup` has written"
+    fix = "name a file that a voter or `meshfold voter backup` has written"
     if first_line is None:
         raise ConfigError(f"{source} is not a backup", fix=fix, item="FILE")
     Format.BACKUP.check(int(first_line[1]), source)

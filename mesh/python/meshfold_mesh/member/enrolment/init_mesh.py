@@ -109,7 +109,7 @@ def init_mesh(
     authority = folder / "authority"
     there = (authority / "root.sealed").exists()
     if there and not if_missing:
-        raise ConfigError(f"{folder} already holds a mesh", fix="choose another folder", item="--dir")
+        raise ConfigError(f"{folder} already holds a mesh", fix="choose another folder", item="--state-dir")
     now_ms = time.time_ns() // 1_000_000
     opened = (
         AuthorityFolder.open(authority)
@@ -167,7 +167,7 @@ def _context(
                 f" {', '.join(names)},"
                 f" and not {mesh} with {', '.join(voters)}",
                 fix="choose another folder",
-                item="--dir",
+                item="--state-dir",
             )
         return known
     raws: list[bytes] = []

@@ -103,7 +103,7 @@ class Invites:
         if sum(not path.suffix for path in self._folder.glob("*")) >= INVITES_MAX:
             raise ConfigError(
                 f"more than {INVITES_MAX} invites",
-                fix="withdraw some: meshfold invite --list, --withdraw ID",
+                fix="withdraw some: meshfold node invite --list, --withdraw ID",
                 item="invites",
             )
         issuer = self._authority.issuer
@@ -180,7 +180,7 @@ class Invites:
         """
         if (invite := self.find(token_id)) is None:
             raise ConfigError(
-                f"there is no token {token_id.hex()}", fix="run `meshfold invite`", item="token"
+                f"there is no token {token_id.hex()}", fix="run `meshfold node invite`", item="token"
             )
         encoded = INVITE_RECORD.encode(invite)
         return PutInvite(encoded, proof=self._authority.issuer.sign_with_certificate(PROOF_DOMAIN, encoded))
@@ -225,7 +225,7 @@ def named(invites: list[Invite], beginning: str) -> Invite:
     if len(matches) != 1 or not beginning:
         raise ConfigError(
             f"{beginning!r} matches {len(matches)} tokens",
-            fix="`meshfold invite --list` shows them",
+            fix="`meshfold node invite --list` shows them",
             item="--withdraw",
         )
     return matches[0]

@@ -85,7 +85,7 @@ async def join(
         raise ConfigError(
             f"a node has already joined in {folder}",
             fix="choose another folder, or run it as it is",
-            item="--dir",
+            item="--state-dir",
         )
     now_ms = int(time.time() * 1000)
     if now_ms > token.expires_ms:
@@ -204,7 +204,7 @@ def _prepare(folder: Path, token: JoinToken) -> tuple[NodeKeys, bytes, bool]:
                 raise ConfigError(
                     f"{folder} holds an unfinished join with another token",
                     fix="use that token, or another folder",
-                    item="--dir",
+                    item="--state-dir",
                 )
             return NodeKeys.load(folder), saved[16:], True
         keys = NodeKeys.generate()
@@ -212,7 +212,7 @@ def _prepare(folder: Path, token: JoinToken) -> tuple[NodeKeys, bytes, bool]:
         body = new_body(keys, token)
         write_private(pending, token.id + body)
     except OSError as error:
-        raise ConfigError(f"cannot use {folder}: {error.strerror}", item="--dir") from error
+        raise ConfigError(f"cannot use {folder}: {error.strerror}", item="--state-dir") from error
     return keys, body, False
 
 

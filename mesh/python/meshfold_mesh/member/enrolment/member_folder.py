@@ -99,7 +99,7 @@ class MemberFolder:
         except FileNotFoundError:
             raise ConfigError(
                 f"no node has joined a mesh in {path}",
-                fix="join one: meshfold join --dir DIR",
+                fix="join one: meshfold node join --state-dir DIR",
                 item=str(path),
             ) from None
         except OSError as error:

@@ -394,5 +394,5 @@ def _late_events(me: ThisNode) -> list[Problem]:
     """Report late events. This is only a warning, because the count never decreases."""
     late = sum(operator.dropped.get("late", 0) for operator in me.graph.operators())
     text = f"{me.name}: events that its operators have dropped as late since the start: {late}"
-    fix = f"see `meshfold audit flow`; {LATE_FIX}"
+    fix = f"see `meshfold status --flow`; {LATE_FIX}"
     return [Problem(ProblemKind.NODE, me.name, "late events", text, fix, "warning")] if late else []

@@ -180,7 +180,7 @@ class ConsumerRuntime:
             return graph
         raise WiringError(
             f"{self._me.name} does not run the task {task[:100]}",
-            fix="`meshfold audit flow` names the tasks and their nodes",
+            fix="`meshfold status --flow` names the tasks and their nodes",
             item="task",
         )
 

@@ -107,7 +107,7 @@ def _quoted(path: Path) -> str:
         raise ConfigError(
             f"{str(path)!r} cannot be a server's folder",
             fix="use a name without control characters",
-            item="--dir",
+            item="--state-dir",
         )
     return json.dumps(str(path), ensure_ascii=False)
 

@@ -405,7 +405,7 @@ class GrantHandlers:
             raise ConfigError(
                 f"the rules give this grant to {self._name_of(grant.subject_pub)},"
                 " so the voters would issue it again",
-                fix="change rules.toml and run `meshfold apply`, or retire the node",
+                fix="change rules.toml and run `meshfold rules apply`, or retire the node",
                 item=request.id,
             )
         async with self.revoking:

@@ -120,7 +120,7 @@ class RuleHandlers:
                 if self._planned().get(_digest(request.text.encode()), _outcome(plan)) != _outcome(plan):
                     raise VersionConflict(
                         "the mesh has changed since these rules were planned, so nothing was applied",
-                        fix="run `meshfold plan` again",
+                        fix="run `meshfold rules plan` again",
                     )
                 number = plan.revision + 1
                 now_ms = self._clock.now_ms()

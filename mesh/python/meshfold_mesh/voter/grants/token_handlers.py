@@ -81,7 +81,7 @@ class TokenHandlers:
                 f"the rules have no role {request.role}"
                 if request.role
                 else "a token needs a role, because the mesh is not open",
-                fix="name a role of rules.toml; `meshfold export` prints them",
+                fix="name a role of rules.toml; `meshfold rules export` prints them",
                 item="role",
             )
         async with self._creating:

@@ -92,7 +92,7 @@ class LinkHandlers:
         if table is None:
             raise ConfigError(
                 f"the rules have no link {name}",
-                fix=f"add [links.{name}] to rules.toml, and run `meshfold apply`",
+                fix=f"add [links.{name}] to rules.toml, and run `meshfold rules apply`",
                 item=name,
             )
         return table

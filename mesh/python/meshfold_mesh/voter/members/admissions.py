@@ -112,7 +112,7 @@ class Admissions:
     async def record(self, invite: Invite, admission: Admission) -> None:
         """Record the next use of an invite in the log.
 
-        The folder gets a copy, for `meshfold invite --list` at a single voter.
+        The folder gets a copy, for `meshfold node invite --list` at a single voter.
         """
         await self.invites.use(invite, admission)
         with contextlib.suppress(ConfigError):

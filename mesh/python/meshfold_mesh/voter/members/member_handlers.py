@@ -102,7 +102,7 @@ class MemberHandlers:
         if identity.tag in self._trust.known_voters.replicas:
             raise ConfigError(
                 f"{identity.name} is a voter",
-                fix=f"first run: meshfold voter remove {identity.name}",
+                fix=f"first run: meshfold voter rm {identity.name}",
                 item=identity.name,
             )
         store = self._control.policy_store

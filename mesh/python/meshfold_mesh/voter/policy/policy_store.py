@@ -177,7 +177,7 @@ class PolicyStore:
             raise ConfigError(
                 "this voter has saved a newer policy than its control log has,"
                 f" and cannot verify it: {error}",
-                fix="meshfold voter rebuild --dir DIR --key-file FILE",
+                fix="meshfold voter rebuild --state-dir DIR --key-file FILE",
                 item="policy",
             ) from None
         # The keys are not in the log's files, so only their digests were lost.

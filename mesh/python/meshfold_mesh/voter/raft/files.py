@@ -55,7 +55,7 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: RaftTransport) -> RaftLog:
     if has_voted and not (path / "state").exists():
         replacement = f"join a new node, and run `meshfold voter replace {identity.name} NEW`"
         if len(trust.voters) == 1:
-            replacement = "restore a backup with `meshfold restore`"
+            replacement = "restore a backup with `meshfold voter restore`"
         raise ConfigError(
             f"{identity.name} has voted, and its log {path} is gone: under the same identity it could vote"
             " differently",

@@ -138,7 +138,7 @@ class RulesLog:
         value = _REVISION.encode(revision)
         if not follows or await self._log.compare_and_set(RULES_KEY, value, version) is None:
             raise VersionConflict(
-                "other rules were applied at the same time", fix="run `meshfold plan` again"
+                "other rules were applied at the same time", fix="run `meshfold rules plan` again"
             )
 
     def gives(self, node: str, grant: Grant, renewal_policy: RenewalPolicy, now_ms: int) -> bool:

@@ -120,7 +120,7 @@ class VoterPod:
         except subprocess.TimeoutExpired:
             raise ConfigError(f"`meshfold {' '.join(arguments)}` took over {COMMAND_S:.0f} s") from None
         # A listing exits with 1 if something in it is wrong, and so do the rules if a gateway rejects them.
-        is_report = "ls" in arguments or arguments[0] in ("plan", "apply")
+        is_report = "ls" in arguments or arguments[:2] in (("rules", "plan"), ("rules", "apply"))
         if done.returncode == 0 or (done.returncode == 1 and is_report and done.stdout):
             document = json.loads(done.stdout)
             if "error" not in document:

@@ -31,6 +31,6 @@ def join_worker(folder: Path, token_file: Path) -> None:
         asyncio.run(join(token, folder, login=login, url=settings.nats, tls=tls))
     except ConfigError as error:
         # The controller may have replaced the token. An unfinished join would reject the new one.
-        if error.fields.get("item") == "--dir":
+        if error.fields.get("item") == "--state-dir":
             rename_invalid(folder, "an earlier join cannot be finished")
         raise

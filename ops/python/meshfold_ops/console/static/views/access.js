@@ -47,7 +47,7 @@ export function AccessView({ mesh, subject }) {
   return html`
     <${Head} title="Access" about="The permissions of each node, when they expire, and recently denied actions.">${field}<//>
     <${Card} title="Denied actions">
-      ${denials.data ? html`<${Table} columns=${DENIED} rows=${denied} empty=${"No running node reports a denied action. See also `meshfold audit log --denied`."} />` : waiting(denials)}
+      ${denials.data ? html`<${Table} columns=${DENIED} rows=${denied} empty=${"No running node reports a denied action. See also `meshfold node audit --denied`."} />` : waiting(denials)}
       ${unresponsive(denials.data?.silent)}
     <//>
     <${Card} title="Grants">

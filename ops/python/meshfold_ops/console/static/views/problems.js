@@ -115,7 +115,7 @@ export function ProblemsView({ mesh }) {
   return html`
     <${Head} title="Problems" about="What needs attention, why, and what to do about it." />
     <${Card} title="Open problems">
-      <${Table} columns=${PROBLEMS} rows=${lines} first=${FIRST_ROWS} empty=${"No node reports a problem. `meshfold doctor` also checks the broker and the keys."} />
+      <${Table} columns=${PROBLEMS} rows=${lines} first=${FIRST_ROWS} empty=${"No node reports a problem. `meshfold status --checks` also checks the broker and the keys."} />
     <//>
     <${Exceptions} mesh=${mesh} />
     <${DeadLetters} mesh=${mesh} />

@@ -9,7 +9,7 @@ const classOf = (line) => (/^\s*#/.test(line) ? "plain" : /^\s*\[/.test(line) ? 
 const listing = (lines, classify) => html`<pre class="lines" tabindex="0">${lines.map((line) => html`<span class=${classify(line)}>${line}${"\n"}</span>`)}</pre>`;
 
 function Revisions({ revisions, wanted }) {
-  if (!revisions.length) return html`<${Card} title="No rules yet">${note("Write a `rules.toml`, and apply it: meshfold apply rules.toml")}<//>`;
+  if (!revisions.length) return html`<${Card} title="No rules yet">${note("Write a `rules.toml`, and apply it: meshfold rules apply rules.toml")}<//>`;
   const chosen = wanted ? revisions.find(({ rules }) => String(rules.revision) === wanted) : revisions[0];
   const item = (change, place) => html`
     <a href=${href("rules", change.rules.revision)} aria-current=${change === chosen ? "page" : undefined}>
@@ -26,7 +26,7 @@ function Revisions({ revisions, wanted }) {
           <${Card} title="Changes in revision ${number}">
             ${chosen.diff ? listing(chosen.diff, (line) => DIFF_CLASSES[line[0]]) : note("The revision before it is no longer kept.")}
           <//>
-          <${Card} title="The rules of revision ${number}" aside=${html`<code>meshfold export --revision ${number}</code>`}>
+          <${Card} title="The rules of revision ${number}" aside=${html`<code>meshfold rules export --revision ${number}</code>`}>
             ${listing(chosen.rules.text.trimEnd().split("\n"), classOf)}
           <//>` : html`<${Card} title="Revision ${wanted}">${note("The mesh does not have this revision.")}<//>`}
       </div>
