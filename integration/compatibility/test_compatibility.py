@@ -58,8 +58,10 @@ def test_the_files_of_level_2_are_refused_and_left_untouched(tmp_path: Path) -> 
     nodes = [context.parent for context in tmp_path.glob("*/*/context.json")]
     assert len(nodes) > 4
     commands = [
-        f"voter restore {site / 'hub.backup'} --state-dir {site / 'restored'}"
-        f" --key-file {site / 'root.key'} --yes",
+        (
+            f"voter restore {site / 'hub.backup'} --state-dir {site / 'restored'}"
+            f" --key-file {site / 'root.key'} --yes"
+        ),
         f"voter backup {site / 'new.backup'} --state-dir {site / 'hub'}",
         f"voter recover {site / 'hub'} --recover-to 0",
     ]
