@@ -71,6 +71,20 @@ async def test_the_rewind_that_status_names_and_a_new_pipeline_count_a_backfill(
     assert await final_values(centre, again) == [1, 2, 1980, 991]
 
 
+async def test_a_total_counts_the_archive_of_a_device_that_was_not_the_first(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    north, south, centre = await simulated_mesh.start("north", "south", "centre")
+    fleet = mf.route("{depot}/taxi/fares", int, retention="30d")
+    centre.pipe(fleet).key_by(lambda _: "city").window(width="1h", aggregate=mf.sum_()).into(HOURLY)
+    for depot, hour in ((north, 10), (south, 10), (north, 11), (south, 11), (south, 1)):
+        await depot.publish(fleet.of(depot.name), hour, time=hours_ago(20 - hour), until="broker")
+    await simulated_mesh.advance(10)
+    await follow_status(simulated_mesh)
+    assert await final_values(centre) == [1, 20]
+    assert "gaps" not in await findings(simulated_mesh)
+
+
 async def test_a_key_waits_for_the_archive_on_another_input_of_a_union(simulated_mesh: SimulatedMesh) -> None:
     depot, centre = await simulated_mesh.start("depot", "centre")
     archive = mf.route("depot/taxi/archive", int, retention="30d")

@@ -100,6 +100,42 @@ async def test_an_input_that_is_behind_neither_repeats_nor_loses_a_window(
     assert await finals(plant) == [1, 202, 4]
 
 
+async def test_narrower_windows_lose_nothing_of_a_device_that_is_behind(plant: Plant) -> None:
+    fleet = mf.route("plant/{line}/counts", int, retention="7d")
+    ahead, behind, idle = map(fleet.of, ("ahead", "behind", "idle"))
+    await plant.workers(hourly(fleet))
+    await publish(plant, (ahead, 10, 1), (ahead, 130, 2), (ahead, 190, 4))
+    await publish(plant, (behind, 10, 10), (behind, 65, 20), (behind, 95, 40), (idle, 50, 0), (idle, 70, 0))
+    await plant.deploy(hourly(fleet, width="30m"))
+    await publish(plant, (behind, 130, 80))
+    assert sorted(await finals(plant)) == [0, 1, 2, 10, 20, 40]
+
+
+async def test_the_alarms_that_a_rebuild_finds_in_earlier_windows_are_tainted(plant: Plant) -> None:
+    def too_few(width: str) -> Declare:
+        return lambda node: (
+            node.pipe(NUMBERS)
+            .window(width=width, aggregate=sum)
+            .filter(lambda count: count < 2)
+            .into(RESULTS)
+        )
+
+    await plant.workers(too_few("1h"))
+    await publish(plant, (NUMBERS, 10, 1), (NUMBERS, 40, 2), (NUMBERS, 70, 0))
+    await plant.deploy(too_few("30m"))
+    await publish(plant, (NUMBERS, 100, 2))
+    alarms = [(event.value, event.taints) for event in await plant.source.history(RESULTS)]
+    assert alarms == [(1, ["STATE_RECOMPUTED"]), (0, [])]
+
+
+async def test_new_partitions_publish_the_windows_that_another_width_closes(plant: Plant) -> None:
+    await plant.workers(hourly(NUMBERS))
+    await publish(plant, (NUMBERS, 10, 1), (NUMBERS, 70, 2), (NUMBERS, 100, 4))
+    await plant.deploy(hourly(NUMBERS, width="30m", partitions=2))
+    await publish(plant, (NUMBERS, 130, 8))
+    assert await finals(plant) == [1, 2, 4]
+
+
 @pytest.mark.soak_variants
 @MODES
 async def test_a_rebuild_joins_with_a_latest_table(plant: Plant, options: dict[str, Any]) -> None:

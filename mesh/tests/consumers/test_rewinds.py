@@ -210,6 +210,8 @@ async def test_a_handler_seeks_by_event_time(plant: Plant, options: dict[str, An
     assert await after_seek("seek sums --to", 60, 10, 50, 20) == [60, 50]
     tasks = (await plant.mesh.command("consumer show sums --json")).json["consumers"]
     assert sum(task["counters"].get("skipped", 0) for task in tasks) == 2
+    back = await plant.mesh.command(f"consumer seek sums --to {at(5).isoformat()} --yes", check=False)
+    assert "meshfold consumer rewind sums --since" in back.err
     assert await after_seek("rewind sums --since", 30) == [60, 50, 30]
 
 

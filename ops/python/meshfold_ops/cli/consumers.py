@@ -29,6 +29,7 @@ from meshfold_mesh.protocol.consumers import (
     command_name,
     task_label,
 )
+from meshfold_mesh.protocol.gaps import rewind_command
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.positions import position_option
@@ -354,6 +355,15 @@ def _seek(
             effects += ["its new results supersede the earlier ones"] * (tasks[0].kind == "pipeline")
         elif action == "seek_forward" and any(task.progress.is_recomputing for task in tasks):
             warning = "the results that it has not recomputed yet stay missing until you rewind it again"
+        elif action == "seek_forward" and since_ns is not None:
+            rows = await consumer_rows(client, tasks)
+            if all(row.lag == 0 for row in rows):
+                raise ConfigError(
+                    f"a seek only skips forward, and {name} has no events left to skip",
+                    fix=f"to process events again, run `{rewind_command(name, since_ns, node)}`",
+                    item="--to",
+                )
+            effects.append("it does not move back, as `meshfold consumer rewind` does")
         confirm(
             "\n".join(["; ".join(filter(None, [*effects, warning])), *_downstream_lines(downstream)]), yes=yes
         )

@@ -1,15 +1,18 @@
 """`ClosedWindows`: omits the results of windows that the version before a rebuild had already published.
 
-A rebuilt stage has such windows open again if it waits longer, for example for a new input.
+A rebuilt stage has such windows open again if it waits longer, for example for a new input. If it closes
+windows sooner, the rebuild publishes those that follow the last result of their key.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Mapping, Sequence
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
+from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
@@ -32,6 +35,12 @@ def _newest(times_ns: dict[bytes, int]) -> dict[bytes, int]:
     return dict(heapq.nlargest(KEYS_MAX, times_ns.items(), key=itemgetter(1)))
 
 
+def _record(times_ns: dict[bytes, int], result: Event[Any]) -> None:
+    if not result.provisional:
+        digest = digest_of(result.full_key)
+        times_ns[digest] = max(result.time, times_ns.get(digest, ALL_TIMES))
+
+
 class ClosedWindows:
     """The time of the last final result before a rebuild, by output and digest of the key."""
 
@@ -51,48 +60,64 @@ class ClosedWindows:
         """Omit nothing, because a rewind replaces the results."""
         self._set({})
 
+    def forget(self, address: str) -> None:
+        """Record that what is known of an output is outdated."""
+        self._set({other: own for other, own in self._times_ns.items() if other != address})
+
+    def knows(self, address: str) -> bool:
+        """Return whether it has the last result of some keys of an output."""
+        return address in self._newest_ns
+
+    def knows_all(self, address: str) -> bool:
+        """Return whether it has that of every key with a stored result."""
+        return 0 < len(self._times_ns.get(address, ())) < KEYS_MAX
+
     async def load(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> None:
         """Read what a producer has published on an output. It raises the errors of `Node.history`."""
-        route = scanner.route
-
-        async def scan() -> None:
-            if (index := await scanner.index()) is None:
-                return
-            await index.load(scanner.on_progress)
-            intake = Intake(scanner.route, scanner.refusals)
-            times_ns: dict[bytes, int] = {}
-            open_ns = ALL_TIMES
-            async with scanner.read(index, index.plan(index.blocks), ReaderOffset()) as batches:
-                async for batch in batches:
-                    until_ns = scanner.log.supersessions.superseded_ns(batch)
-                    with scanner.rejecting_malformed(batch):
-                        for event in intake.stored_events(batch) if batch.producer == producer else ():
-                            if event.provisional:
-                                open_ns = event.time
-                            elif event.time < until_ns:
-                                times_ns[digest_of(event.full_key)] = event.time
-                    if len(times_ns) > 2 * KEYS_MAX:
-                        times_ns = _newest(times_ns)
-            for output in (own for own in unsent if own.count and own.address == route.address):
-                events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
-                times_ns |= {digest_of(own.full_key): own.time for own in events if not own.provisional}
-            self._set(self._times_ns | {route.address: _newest(times_ns)})
-            if open_ns > self._newest_ns.get(route.address, open_ns):
-                self.final_ns[route.address] = self._newest_ns[route.address]
-
         scanner.reads_payloads = False
-        await scanner.run(scan)
+        await scanner.run(partial(self._scan, scanner, producer, unsent))
 
-    def repeats_in(self, output: OutputBatch) -> set[int]:
-        """Return the numbers of the results to omit."""
+    async def _scan(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> None:
+        route = scanner.route
+        if (index := await scanner.index()) is None:
+            return
+        await index.load(scanner.on_progress)
+        intake = Intake(scanner.route, scanner.refusals)
+        times_ns: dict[bytes, int] = {}
+        open_ns = ALL_TIMES
+        async with scanner.read(index, index.plan(index.blocks), ReaderOffset()) as batches:
+            async for batch in batches:
+                until_ns = scanner.log.supersessions.superseded_ns(batch)
+                with scanner.rejecting_malformed(batch):
+                    for event in intake.stored_events(batch) if batch.producer == producer else ():
+                        if event.provisional:
+                            open_ns = event.time
+                        elif event.time < until_ns:
+                            _record(times_ns, event)
+                if len(times_ns) > 2 * KEYS_MAX:
+                    times_ns = _newest(times_ns)
+        for output in (own for own in unsent if own.count and own.address == route.address):
+            for event in batch_events(route, output.meta, None, bytes(8), bytes(8), ()):
+                _record(times_ns, event)
+        self._set(self._times_ns | {route.address: _newest(times_ns)})
+        if open_ns > self._newest_ns.get(route.address, open_ns):
+            self.final_ns[route.address] = self._newest_ns[route.address]
+
+    def repeats_in(self, output: OutputBatch, since_ns: int) -> set[int]:
+        """Return the numbers of the results to omit, on an output that it `knows`.
+
+        :param since_ns: earlier results are omitted, unless their window follows the last result of their key
+        """
         newest_ns = self._newest_ns.get(output.address)
-        if newest_ns is None or not runs_since(output.meta, ALL_TIMES, newest_ns + 1):
+        if newest_ns is None or not runs_since(output.meta, ALL_TIMES, max(since_ns, newest_ns + 1)):
             return set()
         times_ns = self._times_ns[output.address]
+
+        def is_omitted(event: Event[Any]) -> bool:
+            last_ns = times_ns.get(digest_of(event.full_key))
+            if event.time < since_ns:
+                return last_ns is None or event.window_start is None or event.window_start <= last_ns
+            return event.result_id is not None and last_ns is not None and event.time <= last_ns
+
         events = batch_events(self._outputs[output.address], output.meta, None, bytes(8), bytes(8), ())
-        return {
-            event.seq
-            for event in events
-            if event.result_id is not None
-            and event.time <= times_ns.get(digest_of(event.full_key), ALL_TIMES)
-        }
+        return {event.seq for event in events if is_omitted(event)}

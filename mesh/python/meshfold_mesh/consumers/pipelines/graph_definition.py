@@ -29,6 +29,7 @@ from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.saved_operators import is_widened, saved_widths
 from meshfold_mesh.consumers.pipelines.state_loss import require_no_loss
 from meshfold_mesh.consumers.pipelines.state_sources import is_window_output
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
@@ -195,6 +196,12 @@ class GraphDefinition(TaskDefinition):
         head.start = next((other.start for other in old if other.has_offset), b"")
         # The old tasks have published the results up to this offset, so the rewind publishes none.
         head.rewind = Rewind(new.offset, now_ns)
+        # The exception is a window that closes sooner, because it has another width.
+        for saved in new.previous:
+            for address, before_ns in saved_widths(saved).items():
+                after_ns = self._spec.widths_ns.get(address, before_ns)
+                if after_ns != before_ns and not is_widened(before_ns, after_ns):
+                    head.rewind.continued[address] = 1 + max(own.marks.newest.get(address, 0) for own in old)
         # An unfinished backfill continues after the rewind. It still withholds the results before `since`.
         head.backfill = next((other.backfill for other in old if other.backfill), None)
         for other in old:
@@ -229,7 +236,8 @@ class GraphDefinition(TaskDefinition):
             await require_no_loss(context, self, lost.change, lost.needs, stored_ns=stored_ns, node=node)
         self.admit_rebuild()
         _log.warning("%s rebuilds its state: %s", self.name.text, lost.change or "it has a new operator")
-        await self._load_closed_windows(context, checkpoints, graph, lost.retimed)
+        continued = [*lost.retimed, *(graph.rewind.continued if graph.rewind else ())]
+        await self._load_closed_windows(context, checkpoints, graph, continued)
         new = [route for route in self.inputs if route in graph.new_inputs]
         is_readable = context.log.reachable or all(route.local for route in new)
         if new and is_readable and not head.start and graph.task.can_replay(lost.kept):
@@ -240,6 +248,8 @@ class GraphDefinition(TaskDefinition):
         self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph, addresses: Sequence[str]
     ) -> None:
         dependencies = Dependencies(graph.graph)
+        for address in addresses:
+            graph.closed.forget(address)
         for route in self.outputs if context.log.reachable else ():
             is_stored = route.has_history and not route.local and route.address in graph.head.marks.newest
             if is_stored and route.address in addresses and is_window_output(dependencies, route):

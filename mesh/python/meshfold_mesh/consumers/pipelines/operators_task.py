@@ -39,9 +39,11 @@ from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
 from meshfold_mesh.consumers.pipelines.state_sources import (
     RebuildNeeds,
     depends_on_clock,
+    filters_windows,
     rebuild_needs,
     sets_key,
     source_digests,
+    window_widths,
 )
 from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
@@ -141,6 +143,9 @@ class OperatorWiring:
     actors: frozenset[str] = frozenset()
     #: the routes that it writes, other than its outputs
     private_routes: frozenset[Route[Any]] = frozenset()
+    #: see `TaskSpec`
+    filtered_outputs: frozenset[str] = frozenset()
+    widths_ns: Mapping[str, int] = field(default_factory=dict[str, int])
 
     @property
     def has_actors(self) -> bool:
@@ -234,6 +239,8 @@ class OperatorWiring:
                 is_in_memory=is_in_memory,
                 actors=actors.names,
                 private_routes=frozenset(part.output_routes).union(actors.routes).difference(written),
+                filtered_outputs=frozenset(r.address for r in written if filters_windows(dependencies, r)),
+                widths_ns=window_widths(dependencies, written),
             )
 
 
@@ -330,6 +337,8 @@ def pipeline_spec(
         partitioner=partitioner,
         version=wiring.version,
         rebuild_needs=wiring.rebuild_needs,
+        filtered_outputs=wiring.filtered_outputs,
+        widths_ns=wiring.widths_ns,
         start=options.reading(),
         is_replayable=not (wiring.has_actors or wiring.live_inputs),
         is_stateful=wiring.has_actors or wiring.has_stateful_stages,

@@ -302,7 +302,7 @@ class Rewinder:
         recomputed = {
             address: min(ns, rewind.began_ns)
             for address, ns in marks.newest.items()
-            if is_inexact or address in rewind.continued
+            if is_inexact or (address in rewind.continued and not state.closed.knows_all(address))
         }
         state.head.marks = ResultMarks(marks.newest, recomputed, marks.repeated_ns if rewind.is_silent else 0)
         state.rebuild.end_replay(rewind)

@@ -19,13 +19,13 @@ from meshfold_core.operators.state_changes import Increment, StateChanges
 from meshfold_core.record_codec import NEWEST_LEVEL, Codec, VersionedCodec
 from meshfold_mesh.consumers.pipelines.actor_changes import ActorChanges, ActorDefinition, actor_definitions
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.lookback import is_stateless, rebuilt_from, window_before_ns
+from meshfold_mesh.consumers.pipelines.lookback import is_stateless, rebuilt_from
 from meshfold_mesh.consumers.pipelines.output_progress import ANNOUNCER
-from meshfold_mesh.consumers.pipelines.state_sources import is_window_output, rebuild_needs, source_digests
+from meshfold_mesh.consumers.pipelines.state_sources import rebuild_needs, source_digests, window_widths
 from meshfold_mesh.consumers.pipelines.task import LostState, TaskContext
 from meshfold_native import wall_ns
 
-__all__ = ("SavedOperators",)
+__all__ = ("SavedOperators", "is_widened", "saved_widths")
 
 _log = get_logger("meshfold.mesh")
 
@@ -62,6 +62,16 @@ _OPERATORS: Final = Codec("pipeline.operators", dict[str, _Known])
 
 def _named(saved: Mapping[str, bytes], prefix: str) -> dict[str, bytes]:
     return {part.removeprefix(prefix): data for part, data in saved.items() if part.startswith(prefix)}
+
+
+def saved_widths(saved: Mapping[str, bytes]) -> dict[str, int]:
+    """Return the `window_widths` of the version that has written a checkpoint. Level 3 has none."""
+    return _WIDTHS_RECORD.decode(saved[_WIDTHS]) if _WIDTHS in saved else {}
+
+
+def is_widened(before_ns: int, after_ns: int) -> bool:
+    """Return whether each window consists of several earlier ones, and so closes no sooner."""
+    return 0 < before_ns < after_ns and after_ns % before_ns == 0
 
 
 class SavedOperators:
@@ -150,13 +160,11 @@ class SavedOperators:
         self.lost = LostState(kept, retimed, "; ".join(reasons[:REASONS_MAX]), needs) if replayed else None
 
     def _widened(self, saved: Mapping[str, bytes], outputs: Sequence[Route[Any]]) -> set[str]:
-        """Return the outputs whose windows consist of several earlier ones, and so close no sooner."""
-        graph = self.dependencies
-        before = _WIDTHS_RECORD.decode(saved[_WIDTHS]) if _WIDTHS in saved else {}
-        after = {r.address: window_before_ns(graph, r) for r in outputs if is_window_output(graph, r)}
+        before = saved_widths(saved)
+        after = window_widths(self.dependencies, outputs)
         if after:
             self._definitions[_WIDTHS] = _WIDTHS_RECORD.encode(after, level=NEWEST_LEVEL)
-        return {key for key, ns in after.items() if 0 < before.get(key, 0) < ns and ns % before[key] == 0}
+        return {key for key, ns in after.items() if is_widened(before.get(key, 0), ns)}
 
     def _restore(self, name: str, data: bytes) -> None:
         try:

@@ -6,6 +6,7 @@ This module uses no network and no clock.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.graph import Graph
@@ -15,7 +16,7 @@ from meshfold_core.operators.stage import JOINS, STATELESS
 from meshfold_core.operators.stage_shapes import shapes_of
 from meshfold_mesh.consumers.pipelines.actor_changes import digest
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.lookback import is_clocked, open_ns, rebuilt_from
+from meshfold_mesh.consumers.pipelines.lookback import is_clocked, open_ns, rebuilt_from, window_before_ns
 from meshfold_mesh.consumers.pipelines.output_progress import ANNOUNCER
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
@@ -24,11 +25,13 @@ from meshfold_native import InputInfo, OperatorInfo, StageInfo, notes
 __all__ = (
     "RebuildNeeds",
     "depends_on_clock",
+    "filters_windows",
     "is_window_output",
     "rebuild_needs",
     "sets_key",
     "source_digests",
     "unstored_inputs",
+    "window_widths",
 )
 
 _TABLE_JOINS: Final = ("join_latest", "lookup_join")
@@ -80,12 +83,30 @@ def is_window_output(graph: Dependencies, route: Route[Any]) -> bool:
     return bool(kinds) and kinds[-1] in ("window_session", "window_time")
 
 
+def filters_windows(graph: Dependencies, route: Route[Any]) -> bool:
+    """Return whether a route `is_window_output`, but may lack the results of some closed windows."""
+    if not is_window_output(graph, route):
+        return False
+    (name,) = graph.writers[route]
+    stages = takewhile(lambda stage: stage.kind in STATELESS, reversed(graph.operators[name].stages))
+    return any(stage.kind == "filter" or _calls(stage, "filter ", "flat_map ") for stage in stages)
+
+
+def window_widths(graph: Dependencies, outputs: Sequence[Route[Any]]) -> dict[str, int]:
+    """Return the width in ns of each output that `is_window_output`, by address. A session has 0."""
+    return {
+        route.address: window_before_ns(graph, route) for route in outputs if is_window_output(graph, route)
+    }
+
+
 def sets_key(stage: StageInfo) -> bool:
     """Return whether a stage gives events another key."""
+    return stage.kind == "key" or _calls(stage, "key ", "key_per_device ")
+
+
+def _calls(stage: StageInfo, *ways: str) -> bool:
     functions: list[str] = stage.config.get("functions", []) if stage.kind == "foreign" else []
-    return stage.kind == "key" or any(
-        function.startswith(("key ", "key_per_device ")) for function in functions
-    )
+    return any(function.startswith(ways) for function in functions)
 
 
 def depends_on_clock(graph: Dependencies, names: Collection[str]) -> bool:

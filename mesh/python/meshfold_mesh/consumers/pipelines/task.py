@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from meshfold_core.graph import Graph
@@ -271,6 +271,10 @@ class TaskSpec:
     version: bytes = b""
     #: what it takes to rebuild all its state. None if a new version may lose that
     rebuild_needs: RebuildNeeds | None = None
+    #: the addresses of the outputs for which `filters_windows` holds
+    filtered_outputs: frozenset[str] = frozenset()
+    #: see `window_widths`
+    widths_ns: Mapping[str, int] = field(default_factory=dict[str, int])
     #: whether its state depends only on its stored inputs
     is_replayable: bool = False
     #: whether it is a pipeline with a stateful stage or an actor

@@ -209,11 +209,22 @@ class TaskGraph:
         if self.repeats is not None:
             self.repeats.attach(self.graph, self.head.first_inputs_ns, self.head.marks.newest)
 
+    @property
+    def _continued_by_key(self) -> dict[str, int]:
+        """The part of `Rewind.continued` in which the last result of each key shows how far it has come."""
+        continued = {} if self.rewind is None else self.rewind.continued
+        return {
+            address: since_ns
+            for address, since_ns in continued.items()
+            if self.closed.knows(address) and address not in self.spec.filtered_outputs
+        }
+
     def _result_filter(self) -> ResultFilter | None:
         times = [own.since_ns for own in (self.backfill, self.rewind) if own and own.since_ns is not None]
         if not times:
             return None
         continued = self.rewind.continued if self.rewind is not None and self.backfill is None else {}
+        continued = continued | dict.fromkeys(self._continued_by_key, ALL_TIMES)
         since_ns = {
             route: min(
                 max(times), continued.get(route.address, END_OF_TIME_NS), self.kept.since_ns(route.address)
@@ -430,8 +441,9 @@ class TaskGraph:
 
     def _take_outputs(self) -> list[OutputBatch]:
         outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
+        continued = self._continued_by_key
         repeats = [
-            self.closed.repeats_in(output).union(
+            self.closed.repeats_in(output, continued.get(output.address, ALL_TIMES)).union(
                 () if self.repeats is None else self.repeats.repeats_in(output)
             )
             for output in outputs
@@ -450,8 +462,11 @@ class TaskGraph:
         self.counters["published"] += sum(output.count for output in outputs)
         marks = self.head.marks
         if self.rewind is not None:
-            repeated = () if self.rewind.is_silent else outputs
-            marks = ResultMarks(recomputed={output.address: END_OF_TIME_NS for output in repeated})
+            repeated = {output.address for output in outputs}
+            if self.rewind.is_silent:
+                # The earlier version may have closed these windows, and filtered out their results.
+                repeated &= self.spec.filtered_outputs
+            marks = ResultMarks(recomputed=dict.fromkeys(repeated, END_OF_TIME_NS))
         if self.repeats is not None:
             outputs = [self.repeats.tainted(output) for output in outputs]
         return [marks.tainted(output) for output in outputs]

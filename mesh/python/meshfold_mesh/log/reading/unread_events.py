@@ -281,10 +281,10 @@ class UnreadEvents:
                         earliest_ns[held] = time_ns
             oldest = _oldest(oldest, section.oldest)
             self._sections.appendleft((section, list(after.values()), oldest))
-        #: the routes for which results wait
-        self.routes = list(earliest_ns)
+        #: The routes for which results wait. The earliest is first, because a watermark never moves back.
+        self.routes = sorted(earliest_ns, key=earliest_ns.__getitem__)
         #: the reports that precede the first event
-        self.first_reports = [report(route) for route in earliest_ns] + [
+        self.first_reports = [report(route) for route in self.routes] + [
             RouteReport(route, producer, Report().stored(stored_ns).encode())
             for route, producers in times.producers.items()
             for producer, stored_ns in producers.items()
