@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 HOUR = 3600 * 10**9
 FARES = mf.route("depot/taxi/fares", int, retention="30d")
 HOURLY = mf.route("shared/taxi/hourly", int, retention="30d")
+DAILY = mf.route("shared/taxi/daily", int, retention="30d")
 LATE = mf.route("shared/taxi/late", int, retention="30d")
 
 
@@ -77,10 +78,15 @@ async def test_a_total_counts_the_archive_of_a_device_that_was_not_the_first(
     north, south, centre = await simulated_mesh.start("north", "south", "centre")
     fleet = mf.route("{depot}/taxi/fares", int, retention="30d")
     centre.pipe(fleet).key_by(lambda _: "city").window(width="1h", aggregate=mf.sum_()).into(HOURLY)
+    centre.pipe(HOURLY).window(width="1d", aggregate=mf.sum_()).into(DAILY)
     for depot, hour in ((north, 10), (south, 10), (north, 11), (south, 11), (south, 1)):
         await depot.publish(fleet.of(depot.name), hour, time=hours_ago(20 - hour), until="broker")
+        await simulated_mesh.advance(1)
     await simulated_mesh.advance(10)
-    await follow_status(simulated_mesh)
+    downstream, own = sorted(line for line in (await findings(simulated_mesh)).splitlines() if "gaps" in line)
+    assert "upstream" in downstream and "upstream" not in own
+    await simulated_mesh.command(own.split("`meshfold ")[1].partition("`")[0] + " --yes")
+    await simulated_mesh.advance(20)
     assert await final_values(centre) == [1, 20]
     assert "gaps" not in await findings(simulated_mesh)
 

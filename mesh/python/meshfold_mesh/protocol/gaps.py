@@ -16,6 +16,10 @@ __all__ = ("LATE_FIX", "ROUTES_NAMED_MAX", "TaskGaps", "gap_problem", "rewind_co
 
 ROUTES_NAMED_MAX: Final = 4
 LATE_FIX: Final = "if their producer publishes out of order, correct its clock or increase `out_of_orderness`"
+#: For late events that the consumer has not counted itself.
+_UPSTREAM_FIX: Final = (
+    "if a pipeline upstream has dropped them, rewind that one instead, which also rewinds this one"
+)
 #: By cause: what has happened, and what else to do about it.
 _CAUSES: Final = {
     "lost": (
@@ -91,6 +95,8 @@ def gap_problem(
     counts["late"] = f" ({counters['late']} in total)" if counters.get("late") else ""
     what = "; ".join(_CAUSES[cause][0].format(consumer=consumer) + counts.get(cause, "") for cause in causes)
     fixes = [_CAUSES[cause][1] for cause in causes]
+    if "late" in causes and not counters.get("late"):
+        fixes[causes.index("late")] = _UPSTREAM_FIX
     rewinds = [task.rewind_ns for task in tasks if task.rewind_ns is not None]
     if rewinds and not _REPAIRABLE.isdisjoint(causes):
         command = rewind_command(consumer, min(rewinds), "" if failover else node)
