@@ -20,7 +20,7 @@ STAGES: dict[str, Callable[[Pipeline[int]], Pipeline[Any]]] = {
     "debounce": lambda pipe: pipe.debounce("3s"),
     "sample": lambda pipe: pipe.sample("4s"),
     "coalesce": lambda pipe: pipe.coalesce_latest("4s"),
-    "silent_for": lambda pipe: pipe.silent_after("3s"),
+    "silent_after": lambda pipe: pipe.silent_after("3s"),
     "take": lambda pipe: pipe.take(2),
     "scan": lambda pipe: pipe.scan(lambda total, number: total + number, 0),
     "scan with a result": lambda pipe: pipe.scan(

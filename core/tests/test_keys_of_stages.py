@@ -42,7 +42,7 @@ STAGES: dict[str, Build] = {
     "sample by a trigger": lambda first, second: first.sample(trigger=second),
     "scan": lambda first, _: first.scan(lambda total, number: total + number, 0),
     "scan of an aggregate": lambda first, _: first.scan(sum_()),
-    "silent_for": lambda first, _: first.silent_after(2.5),
+    "silent_after": lambda first, _: first.silent_after(2.5),
     "switch": lambda first, second: first.map(value % 2).switch({0: second}),
     "switch with replay": lambda first, second: first.map(value % 2).switch({0: second}, replay_latest=True),
     "take": lambda first, _: first.take(2),

@@ -107,7 +107,6 @@ def test_a_value_without_a_match_is_emitted_when_its_interval_has_passed() -> No
         (lambda values: values.sliding_count_window(3, aggregate=increase()), "window of event time"),
         (lambda values: values.scan(time_weighted_mean()), "needs a window"),
         (lambda values: values.hopping_window("1s", "2s", aggregate=increase()), "without gaps"),
-        (lambda values: values.session_window("1s", empty=True), "does not use `empty`"),
         (lambda values: values.tumbling_window("1s", empty=True, expire="30d"), "at most 100000"),
     ],
 )

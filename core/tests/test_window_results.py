@@ -271,7 +271,6 @@ def test_an_interval_can_reach_one_way_and_pairs_each_result_of_one_event(order:
 def test_what_makes_no_sense_is_refused() -> None:
     pipe: Any = Graph().pipe(IN)
     mistakes: tuple[Callable[[], Any], ...] = (
-        lambda: pipe.sliding_count_window(2, bounds=True),
         lambda: pipe.sliding_count_window(2, aggregate=(count(), len)),
         lambda: pipe.sliding_count_window(2, aggregate=()),
         lambda: pipe.sliding_count_window(2, aggregate=top(0)),

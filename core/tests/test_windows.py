@@ -523,8 +523,8 @@ def test_windows_go_on_when_a_producer_without_a_name_starts_again(at_once: int)
 
 
 @pytest.mark.parametrize("every", ["6h", "15m", "30s", "500ms"])
-def test_a_calendar_window_of_less_than_a_day_is_rejected_in_favour_of_width(every: str) -> None:
+def test_a_calendar_window_of_less_than_a_day_is_rejected_in_favour_of_a_tumbling_one(every: str) -> None:
     with Graph() as graph:
-        with pytest.raises(WiringError, match=f'width="{every}"'):
+        with pytest.raises(WiringError, match=rf'tumbling_window\("{every}"'):
             graph.pipe(IN).calendar_window(every, aggregate=count()).into(OUT)
         graph.pipe(IN).tumbling_window(every, aggregate=count()).into(OUT)

@@ -77,8 +77,8 @@ async def test_a_total_counts_the_archive_of_a_device_that_was_not_the_first(
 ) -> None:
     north, south, centre = await simulated_mesh.start("north", "south", "centre")
     fleet = mf.route("{depot}/taxi/fares", int, retention="30d")
-    centre.pipe(fleet).key_by(lambda _: "city").window(width="1h", aggregate=mf.sum_()).into(HOURLY)
-    centre.pipe(HOURLY).window(width="1d", aggregate=mf.sum_()).into(DAILY)
+    centre.pipe(fleet).key_by(lambda _: "city").tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY)
+    centre.pipe(HOURLY).tumbling_window("1d", aggregate=mf.sum_()).into(DAILY)
     for depot, hour in ((north, 10), (south, 10), (north, 11), (south, 11), (south, 1)):
         await depot.publish(fleet.of(depot.name), hour, time=hours_ago(20 - hour), until="broker")
         await simulated_mesh.advance(1)

@@ -115,7 +115,7 @@ async def test_the_alarms_that_a_rebuild_finds_in_earlier_windows_are_tainted(pl
     def too_few(width: str) -> Declare:
         return lambda node: (
             node.pipe(NUMBERS)
-            .window(width=width, aggregate=sum)
+            .tumbling_window(width, aggregate=sum)
             .filter(lambda count: count < 2)
             .into(RESULTS)
         )

@@ -127,7 +127,7 @@ def time_window_stages(
         expire="expire" in settings and not settings.get("empty") and not _has_meter(aggregate),
     )
     forms, function = split_aggregate(aggregate)
-    config = {**settings, "bounds": bounds or None, "clock": clock, "items_max": items_max}
+    config: dict[str, Any] = {**settings, "bounds": bounds or None, "clock": clock, "items_max": items_max}
     config |= {"keys_max": keys_max, "aggregate": forms}
     ports = () if watermark is None else (Port(1, watermark, replay=True),)
     window = Stage(kind, config, ports, {} if late is None else {"late": late})
