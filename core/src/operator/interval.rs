@@ -75,7 +75,7 @@ impl State {
 }
 
 const MISMATCH: &str = "the interval join cannot pair its inputs, because only one of them has devices or keys; \
-    set them on both, pass partition_by=(mf.key, mf.key) to ignore the devices, or unsafe_cross=True to ignore both";
+    set them on both, pass key_by=(mf.key, mf.key) to ignore the devices, or unsafe_cross=True to ignore both";
 
 /// What is derived from the stored items.
 #[derive(Default)]
