@@ -76,7 +76,7 @@ async def _producer(sync_interval: str = SYNC_INTERVAL) -> AsyncGenerator[tuple[
         LocalMesh(Path(folder), sync_interval=sync_interval) as mesh,
     ):
         async with _voter(mesh), mesh.node("edge") as edge:
-            yield mesh, edge, await edge.share(RECORDS).ready(WAIT_S)
+            yield mesh, edge, await edge.bridge.share(RECORDS).ready(WAIT_S)
 
 
 @contextlib.asynccontextmanager
@@ -115,7 +115,7 @@ async def _fill(edge: Node, bridge: Publisher, items: int) -> float:
     waiting = list[Awaitable[None]]()
     begin = perf_counter()
     for start in range(0, items, SLICE):
-        edge.graph.publish_many(RECORDS, records[: items - start])
+        edge.bridge.graph.publish_many(RECORDS, records[: items - start])
         waiting.append(bridge.reached("broker", WAIT_S))
         await (waiting.pop(0) if len(waiting) > SLICES_WAITING else asyncio.sleep(0))
     await asyncio.gather(*waiting)
@@ -144,11 +144,11 @@ async def _consume(items: int, live: int = 0) -> float:
     async with _producer() as (mesh, edge, shared), mesh.node("reader") as reader:
         await _fill(edge, shared, items)
         begin = perf_counter()
-        bridge = reader.read(RECORDS)
+        bridge = reader.bridge.read(RECORDS)
         async with asyncio.timeout(WAIT_S):
             while not (bridge.counters["caught_up"] and bridge.counters["delivered"] >= items):
                 if live:
-                    edge.graph.publish_many(RECORDS, [bytes(RECORD_BYTES)] * live)
+                    edge.bridge.graph.publish_many(RECORDS, [bytes(RECORD_BYTES)] * live)
                 await asyncio.sleep(LIVE_PAUSE_S)
         return items / (perf_counter() - begin)
 
@@ -185,7 +185,7 @@ async def _single(rounds: int) -> float:
         with tempfile.TemporaryFile(buffering=0) as file:
 
             async def ours() -> None:
-                edge.graph.publish(RECORDS, record)
+                edge.bridge.graph.publish(RECORDS, record)
                 await bridge.reached("broker")
 
             async def sync() -> None:

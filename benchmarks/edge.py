@@ -43,7 +43,7 @@ def say(word: str) -> None:
 def main() -> None:
     """Publish as many records as each line asks for."""
     with Node.open("edge", context=sys.argv[1]) as node:
-        bridge = node.share(records)
+        bridge = node.bridge.share(records)
         bridge.ready().result(READY_S)
         say("ready")
         for line in sys.stdin:
@@ -53,5 +53,5 @@ def main() -> None:
             for start in range(0, items, SLICE):
                 while bridge.counters["pending"] > WAITING_MAX:
                     time.sleep(PAUSE_S)
-                node.graph.publish_many(records, made[start : start + SLICE])
+                node.bridge.graph.publish_many(records, made[start : start + SLICE])
             say("published")

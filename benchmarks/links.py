@@ -59,15 +59,15 @@ async def _meshfold(setup: Setup) -> AsyncGenerator[Link]:
     node = setup.node
     arrived = setup.arrived
     if arrived is None:
-        await node.share(EVENTS).ready(WAIT_S)
+        await node.bridge.share(EVENTS).ready(WAIT_S)
     else:
-        node.graph.writes.bind(SETTING).device(_apply)
-        node.graph.observe(EVENTS, lambda event: arrived(event.value))
-        await node.share(SETTING.request).ready(WAIT_S)
-        await node.read(EVENTS).ready(WAIT_S)
+        node.bridge.graph.writes.bind(SETTING).device(_apply)
+        node.bridge.graph.observe(EVENTS, lambda event: arrived(event.value))
+        await node.bridge.share(SETTING.request).ready(WAIT_S)
+        await node.bridge.read(EVENTS).ready(WAIT_S)
 
     async def publish(at_ns: int) -> None:
-        node.graph.publish(EVENTS, at_ns)
+        node.bridge.graph.publish(EVENTS, at_ns)
 
     yield Link(lambda: node.request(SETTING.request, 0.5, timeout=WAIT_S), publish)
 

@@ -104,10 +104,10 @@ async def _backlog(edge: Edge, centre: Node, *, quick: bool) -> list[Result]:
     sizes = [50_000, *[5000] * 10] if quick else [300_000, *[5000] * 60]
     pictures = asyncio.Queue[object]()
     alarms = asyncio.Queue[object]()
-    centre.graph.observe(PICTURES.at_site(edge.name), pictures.put_nowait)
-    centre.graph.observe(ALARMS.at_site(edge.name), alarms.put_nowait)
-    centre.read(PICTURES.at_site(edge.name), since="first")
-    centre.read(ALARMS.at_site(edge.name), since="first")
+    centre.bridge.graph.observe(PICTURES.at_site(edge.name), pictures.put_nowait)
+    centre.bridge.graph.observe(ALARMS.at_site(edge.name), alarms.put_nowait)
+    centre.bridge.read(PICTURES.at_site(edge.name), since="first")
+    centre.bridge.read(ALARMS.at_site(edge.name), since="first")
     await edge.sensor.publish(ALARMS, 0.0)
     await edge.sensor.publish(PICTURES, b"first")
     await alarms.get()
@@ -143,7 +143,7 @@ async def _trickle(edge: Edge, r: mf.Route[float], wanted: int, count: int) -> l
     before = edge.line.counts()
     rng = random.Random(0)
     for _ in range(count - 1):
-        edge.sensor.graph.publish(r, rng.random())
+        edge.sensor.bridge.graph.publish(r, rng.random())
         await asyncio.sleep(1)
     await edge.sensor.publish(r, rng.random(), until="replicated", timeout=WAIT_S)
     payload_bytes, ip_bytes = edge.line.since(before)

@@ -52,8 +52,8 @@ def _means(graph: Graph) -> None:
 
 def _round(hub: Node, value: float, expected: float) -> None:
     """Publish a value for each key, and wait for all means."""
-    with hub.graph.stream(MEANS, replay_latest=False) as means:
-        hub.graph.publish_many(READINGS, [value] * len(KEYS), keys=KEYS)
+    with hub.bridge.graph.stream(MEANS, replay_latest=False) as means:
+        hub.bridge.graph.publish_many(READINGS, [value] * len(KEYS), keys=KEYS)
         if [event.value for event in islice(means.blocking(WAIT_S), len(KEYS))] != [expected] * len(KEYS):
             raise AssertionError("means are missing or wrong")
 
@@ -111,8 +111,8 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
     ):
         servers = stack.enter_context(clustered(mesh)) if cluster else {}
         hub = stack.enter_context(mesh.node("hub"))
-        hub.share(READINGS)
-        hub.read(MEANS, since="first")
+        hub.bridge.share(READINGS)
+        hub.bridge.read(MEANS, since="first")
         works: dict[Node, Consumer] = {}
         for name in ("a", "b"):
             mesh.grant(

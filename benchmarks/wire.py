@@ -76,7 +76,7 @@ def _measure(items: int, wait: Callable[[Any, int], None], attach: Callable[[Nod
         mesh.node("hub") as hub,
         closing(Edge(hub.admin.context.path)) as edge,
     ):
-        bridge = hub.read(records)
+        bridge = hub.bridge.read(records)
         bridge.ready(WAIT_S).result(WAIT_S)
         reader = attach(hub)
         edge.publish(WARM_UP)
@@ -101,7 +101,7 @@ def edge_to_hub(items: int) -> float:
                 return
         raise AssertionError(f"{seen} of {count} events arrived")
 
-    return _measure(items, wait, lambda hub: hub.graph.stream(records, capacity=items + WARM_UP))
+    return _measure(items, wait, lambda hub: hub.bridge.graph.stream(records, capacity=items + WARM_UP))
 
 
 def edge_to_graph(items: int) -> float:
@@ -118,7 +118,9 @@ def edge_to_graph(items: int) -> float:
             raise AssertionError(f"{seen} of {count} events arrived")
 
     return _measure(
-        items, wait, lambda hub: hub.graph.links.tap(records, capacity=items + WARM_UP, on_ready=came.set)
+        items,
+        wait,
+        lambda hub: hub.bridge.graph.links.tap(records, capacity=items + WARM_UP, on_ready=came.set),
     )
 
 

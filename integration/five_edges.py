@@ -167,10 +167,10 @@ async def run_centre(processes: Processes, seconds: int, folder: Path) -> dict[s
             for number, (name, edge) in enumerate(edges.items()):
                 wire(number, SHAPES[name], edge.pid)
             (folder / "wired").touch()
-            office.graph.observe(
+            office.bridge.graph.observe(
                 READINGS.at_site("*"), lambda event: read[event.site or ""].append(event.value)
             )
-            office.read(READINGS.at_site("*"), since="first")
+            office.bridge.read(READINGS.at_site("*"), since="first")
             kills = await kill_links(processes, seconds, folder, read)
             await until(lambda: have_all(folder, "json"))
             ends = {name: sites.LinkFolder(mesh.state_dir, name) for name in SHAPES}

@@ -86,7 +86,7 @@ async def publish(args: argparse.Namespace, node: Node) -> None:
     for number in range(args.rate * args.seconds):
         if number > (clock() - began) * args.rate:
             await asyncio.sleep(BURST_S)
-        node.graph.publish(COUNTS, number)
+        node.bridge.graph.publish(COUNTS, number)
 
 
 async def run_site(args: argparse.Namespace) -> None:
@@ -107,10 +107,10 @@ async def run_site(args: argparse.Namespace) -> None:
         def note(event: Event[int]) -> None:
             got.setdefault(event.producer, []).append(event.value)
 
-        reader.graph.observe(COUNTS.at_site("*"), note)
-        reader.read(COUNTS.at_site("*"))
+        reader.bridge.graph.observe(COUNTS.at_site("*"), note)
+        reader.bridge.read(COUNTS.at_site("*"))
         stack.callback(tasks.create_task(end.admin.run_links()).cancel)
-        await edge.share(COUNTS).ready(WAIT_S)
+        await edge.bridge.share(COUNTS).ready(WAIT_S)
         await meet(args, "ready")
         await publish(args, edge)
         total = args.rate * args.seconds

@@ -115,13 +115,13 @@ async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page:
     notes = route("guest", "log", "notes", schema=Schema.str())
     base = page.url.partition("#")[0]
     async with Node("guest", plant.mesh.context, telemetry=TelemetrySettings(on=True)) as guest:
-        await guest.share(notes).ready(60)
+        await guest.bridge.share(notes).ready(60)
         await visit(page, f"{base}#/route/{notes.text}")
         for text in ("<img src=x onerror=alert(1)>", "second"):
-            guest.graph.publish(notes, text, key=text)
+            guest.bridge.graph.publish(notes, text, key=text)
             await expect(page.locator("main")).to_contain_text(text)
         assert await page.locator("main img").count() == 0
-        await visit(page, f"{base}#/why/{guest.graph.latest(notes).id}")
+        await visit(page, f"{base}#/why/{guest.bridge.graph.latest(notes).id}")
         await expect(page.locator("tr:has(.span)").first).to_contain_text("guest")
     await visit(page, f"{base}#/access/guest")
     page.once("dialog", lambda dialog: dialog.accept())
@@ -133,8 +133,8 @@ async def test_the_health_page_lists_a_queue_with_its_jobs(page: Page, plant: Pl
     jobs = route("packer", "in", "boxes", schema=Schema.int(), retention="7d")
     plant.mesh.grant("packer", Capability(Action.OWN, "state.internal.consumers.packing.>"))
     async with plant.mesh.node("packer") as packer:
-        packer.share(jobs)
-        packer.graph.publish_many(jobs, [1, 2, 3])
+        packer.bridge.share(jobs)
+        packer.bridge.graph.publish_many(jobs, [1, 2, 3])
         packer.queue("packing", jobs, lease=30.0)
         await visit(page, f"{page.url.partition('#')[0]}#/health/")
         cells = page.locator("table", has_text="Dead letters").locator("td")
@@ -145,13 +145,15 @@ async def test_a_route_shows_the_queue_and_the_losses_of_a_slow_stream(page: Pag
     counts = route("counter", "in", "counts", schema=Schema.int())
     reader = plant.nodes["hub"]
     async with plant.mesh.node("counter") as counter:
-        await counter.share(counts).ready(60)
+        await counter.bridge.share(counts).ready(60)
         changes = (
-            reader.graph.pipe(counts).distinct().into(route("hub", "in", "changes", schema=Schema.int()))
+            reader.bridge.graph.pipe(counts)
+            .distinct()
+            .into(route("hub", "in", "changes", schema=Schema.int()))
         )
-        with changes, reader.graph.stream(counts, capacity=3):
-            bridge = await reader.read(counts).ready(60)
-            counter.graph.publish_many(counts, [1] * 10)
+        with changes, reader.bridge.graph.stream(counts, capacity=3):
+            bridge = await reader.bridge.read(counts).ready(60)
+            counter.bridge.graph.publish_many(counts, [1] * 10)
             await visit(page, f"{page.url.partition('#')[0]}#/route/{counts.text}")
             cells = page.locator("table", has_text="Delivered").locator("td")
             await expect(cells.nth(3)).to_have_text("3")

@@ -54,7 +54,7 @@ async def test_a_mesh_encrypts_denies_a_read_fails_over_crosses_a_link_and_expor
 
             async with plant.node("outsider", granted=False) as outsider:
                 with pytest.raises(GrantDenied, match="edge/line/notes"):
-                    outsider.read(NOTES)
+                    outsider.bridge.read(NOTES)
 
             pipelines = {
                 node: await node.pipeline("line/length", failover=True, lease=LEASE_S)(add_up_lengths).ready()

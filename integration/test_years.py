@@ -47,9 +47,9 @@ TIMES = mf.route("sensor/clock/time", float, retention="7d")
 
 
 async def sensor(node, stop):
-    node.share(TIMES)
+    node.bridge.share(TIMES)
     while not stop.is_set():
-        node.graph.publish(TIMES, time.time())
+        node.bridge.graph.publish(TIMES, time.time())
         await asyncio.sleep(0.5)
 
 

@@ -35,17 +35,17 @@ def hub() -> None:
     with Node.open("hub") as node:
 
         def both(event: object) -> None:
-            newest = node.graph.latest(RAW)
-            two = node.graph.latest(OTHER)
+            newest = node.bridge.graph.latest(RAW)
+            two = node.bridge.graph.latest(OTHER)
             if newest is not None and two is not None:
-                node.graph.publish(WORST, max(newest.value, two.value), parents=(newest, two))
+                node.bridge.graph.publish(WORST, max(newest.value, two.value), parents=(newest, two))
 
-        node.graph.pipe(RAW).map(halve).into(MEAN)
-        node.graph.observe(OTHER, both)
+        node.bridge.graph.pipe(RAW).map(halve).into(MEAN)
+        node.bridge.graph.observe(OTHER, both)
         for r in (MEAN, WORST):
-            node.share(r).ready(WAIT_S).result(WAIT_S)
+            node.bridge.share(r).ready(WAIT_S).result(WAIT_S)
         for r in (RAW, OTHER):
-            node.read(r)
+            node.bridge.read(r)
         say("ready")
         sys.stdin.read()
 
@@ -54,13 +54,13 @@ def edge() -> None:
     """Publish a value on each route, print the ids of the events, and end."""
     with Node.open("edge") as node:
         for r in (RAW, OTHER):
-            node.share(r).ready(WAIT_S).result(WAIT_S)
+            node.bridge.share(r).ready(WAIT_S).result(WAIT_S)
         for r in (MEAN, WORST):
-            node.read(r).ready(WAIT_S).result(WAIT_S)
-        published = node.graph.publish(RAW, 870.0, correlation="batch-7")
-        derived = next(node.graph.stream(MEAN).blocking(WAIT_S))
-        node.graph.publish(OTHER, 990.0)
-        joined = next(node.graph.stream(WORST).blocking(WAIT_S))
+            node.bridge.read(r).ready(WAIT_S).result(WAIT_S)
+        published = node.bridge.graph.publish(RAW, 870.0, correlation="batch-7")
+        derived = next(node.bridge.graph.stream(MEAN).blocking(WAIT_S))
+        node.bridge.graph.publish(OTHER, 990.0)
+        joined = next(node.bridge.graph.stream(WORST).blocking(WAIT_S))
         for event in (published, derived, joined):
             say(f"{event.id} {event.trace.hex()}")
 

@@ -56,7 +56,7 @@ def _is_storing() -> bool:
 async def _share(node: Node) -> Publisher:
     while True:
         with contextlib.suppress(MeshfoldError):
-            return node.share(NUMBERS)
+            return node.bridge.share(NUMBERS)
         await asyncio.sleep(0.1)
 
 
@@ -74,7 +74,7 @@ async def source(node: Node, stop: asyncio.Event) -> None:
         last_s += due / EVENTS_PER_S
         if due and _is_storing():
             first = (run << RUN_SHIFT) + count
-            node.graph.publish_many(NUMBERS, list(range(first, first + due)))
+            node.bridge.graph.publish_many(NUMBERS, list(range(first, first + due)))
             count += due
         with contextlib.suppress(MeshfoldError):
             await bridge.reached("local", 1.0)
@@ -105,10 +105,10 @@ def count_faults(acknowledged: set[int], numbers: list[int], counted: list[int])
 def _read(node: Node) -> tuple[list[int], list[int]]:
     numbers = list[int]()
     counted = list[int]()
-    node.graph.observe(NUMBERS, lambda event: numbers.append(event.value))
-    node.graph.observe(COUNTED, lambda event: counted.append(event.value))
-    node.read(NUMBERS, since="first")
-    node.read(COUNTED, since="first")
+    node.bridge.graph.observe(NUMBERS, lambda event: numbers.append(event.value))
+    node.bridge.graph.observe(COUNTED, lambda event: counted.append(event.value))
+    node.bridge.read(NUMBERS, since="first")
+    node.bridge.read(COUNTED, since="first")
     return numbers, counted
 
 

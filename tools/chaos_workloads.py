@@ -87,7 +87,7 @@ async def record_terms(node: Node, stop: asyncio.Event) -> None:
 
 async def produce(node: Node, stop: asyncio.Event) -> None:
     """Publish rising numbers while the file `produce` exists. Each run begins above the last one."""
-    node.share(NUMBERS)
+    node.bridge.share(NUMBERS)
     first = time.monotonic_ns()
     count = 0
     last_s = time.monotonic()
@@ -96,7 +96,7 @@ async def produce(node: Node, stop: asyncio.Event) -> None:
         due = int((time.monotonic() - last_s) * EVENTS_PER_S)
         last_s += due / EVENTS_PER_S
         if _exists("produce"):
-            node.graph.publish_many(NUMBERS, list(range(first + count, first + count + due)))
+            node.bridge.graph.publish_many(NUMBERS, list(range(first + count, first + count + due)))
             count += due
         else:
             _write(node.name, {"published": count, "last": first + count - 1})
@@ -156,8 +156,8 @@ class EventCounts:
 async def count_numbers(node: Node, stop: asyncio.Event) -> None:
     """Read the numbers, and write down the measurements twice a second."""
     counts = EventCounts()
-    with node.graph.observe(NUMBERS, counts.record):
-        await node.read(NUMBERS).ready(WAIT_S)
+    with node.bridge.graph.observe(NUMBERS, counts.record):
+        await node.bridge.read(NUMBERS).ready(WAIT_S)
         inlet = node._running().bridges.incoming[NUMBERS.address].inlet
         while not stop.is_set():
             report = counts.report(inlet.attach_seq)

@@ -29,7 +29,7 @@ assert_type(mf.Network(mf.Graph(), "kiln"), mf.Network)
 
 
 def graph_of(node: mf.Node) -> None:
-    assert_type(node.graph, mf.Graph)
+    assert_type(node.bridge.graph, mf.Graph)
 PY
 "$place/venv/bin/python" typed.py
 "$root/.venv/bin/python" -m mypy --strict --python-executable "$place/venv/bin/python" typed.py

@@ -58,10 +58,10 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
         say(f"sharing the routes of {owner.name}")
         for number in range(place - 1, options.routes, options.nodes - 1):
             loaded = route(owner.name, "load", f"r{number}", schema=Schema.float())
-            owner.share(loaded)
-            owner.graph.publish(loaded, 1.0)
-            reader.read(loaded)
-            publishers.append(partial(owner.graph.publish, loaded))
+            owner.bridge.share(loaded)
+            owner.bridge.graph.publish(loaded, 1.0)
+            reader.bridge.read(loaded)
+            publishers.append(partial(owner.bridge.graph.publish, loaded))
         await asyncio.sleep(0.1)
 
     async def keep_publishing() -> None:

@@ -142,15 +142,15 @@ class Comparison:
         inputs, outputs = (
             ((ORDERS, PRICES, CLOCK), (TOTALS, MEANS, BILLS)) if mode == "pipeline" else ((JOBS,), (DONE,))
         )
-        self._bridges = {r.address: hub.share(r) for r in inputs}
+        self._bridges = {r.address: hub.bridge.share(r) for r in inputs}
         add_up(self._alone)
         by_article(self._alone)
         self._alone.connect(JOBS, DONE)
         r: Any
         for r in outputs:
             self._alone.observe(r, lambda event: self.expected.append(_row(event)))
-            hub.graph.observe(r, self._arrived)
-            hub.read(r, since="first")
+            hub.bridge.graph.observe(r, self._arrived)
+            hub.bridge.read(r, since="first")
 
     def _arrived(self, event: Event[Any]) -> None:
         self.got.append(_row(event))
@@ -172,7 +172,7 @@ class Comparison:
         self._publish(CLOCK, [until], [until], None)
 
     def _publish(self, r: Any, values: list[Any], times: list[int], keys: list[str] | None) -> None:
-        for graph in (self._alone, self._hub.graph):
+        for graph in (self._alone, self._hub.bridge.graph):
             graph.publish_many(r, values, times=times, keys=keys)
         # So the order of the routes in the store is that in the local graph.
         self._bridges[r.address].reached("broker", timeout=STALL_S).result()

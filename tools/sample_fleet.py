@@ -60,7 +60,7 @@ async def poll_fleet(mesh: SimulatedMesh, count: int, silent: int) -> bytes:
         if position.km > 0.9:
             tracker.publish(far, position)
 
-    dispatch.read(far)
+    dispatch.bridge.read(far)
     vans = list(await mesh.start(*(f"van-{number}" for number in range(count))))
 
     document: dict[str, object] = {}

@@ -89,7 +89,7 @@ class Plant:
 
     async def pages(self) -> dict[str, str]:
         """Return the URL of each view."""
-        with self.nodes["panel"].graph.stream(alarm) as alarms:
+        with self.nodes["panel"].bridge.graph.stream(alarm) as alarms:
             event = await anext(alarms)
         base = self.links[0].partition("login/")[0]
         subjects = {"why": event.id, "route": parts.text, "history": parts.text, "networks": "archive"}
@@ -112,7 +112,7 @@ async def running_plant(folder: Path) -> AsyncGenerator[Plant]:
                 )
         wire(plant.nodes)
         await store_earlier_parts(plant.nodes["press-1"])
-        pair_parts(stack.enter_context(Network(plant.nodes["archive"].graph, "quality")))
+        pair_parts(stack.enter_context(Network(plant.nodes["archive"].bridge.graph, "quality")))
         jobs = [asyncio.create_task(work(plant.nodes)) for work in (measure, lead)]
         stack.push_async_callback(cancel_and_wait, jobs)
         await link_office(stack, plant.mesh, folder)
@@ -158,17 +158,19 @@ def plain_server() -> Generator[str]:
 def wire(nodes: dict[str, Node]) -> None:
     """Share and read the routes, and try one thing without a grant."""
     for shared in (celsius, load, wind, means, alarm):
-        nodes[shared.addr.owner].share(shared)
-        nodes[shared.addr.owner].graph.flow.retain(shared, history=10_000)
-    nodes["weather"].share(rain.with_options(retention_bytes=2**24))
+        nodes[shared.addr.owner].bridge.share(shared)
+        nodes[shared.addr.owner].bridge.graph.flow.retain(shared, history=10_000)
+    nodes["weather"].bridge.share(rain.with_options(retention_bytes=2**24))
     for name, routes in READS.items():
         for wired in routes:
-            nodes[name].read(wired)
-    windows = nodes["monitor"].graph.pipe(celsius).window(width="500ms", aggregate=mean(), partition_by=key)
+            nodes[name].bridge.read(wired)
+    windows = (
+        nodes["monitor"].bridge.graph.pipe(celsius).window(width="500ms", aggregate=mean(), partition_by=key)
+    )
     windows.into(means, name="mean")
-    nodes["panel"].graph.pipe(means).map(value > 900).into(alarm, name="limit")
+    nodes["panel"].bridge.graph.pipe(means).map(value > 900).into(alarm, name="limit")
     with contextlib.suppress(GrantDenied):
-        nodes["panel"].share(load)
+        nodes["panel"].bridge.share(load)
 
 
 def make_part(number: int) -> Part:
@@ -223,13 +225,13 @@ async def measure(nodes: dict[str, Node]) -> None:
     for step in itertools.count():
         for place, zone in enumerate(("floor", "middle", "roof")):
             reading = 850 + 22 * place + 9 * math.sin(step / (7 + 3 * place) + place) + noise.gauss(0, 0.8)
-            nodes["kiln-7"].graph.publish(celsius, round(reading, 1), key=zone)
-        nodes["press-1"].graph.publish_many(load, [noise.gauss(80, 3) for _ in range(200)])
+            nodes["kiln-7"].bridge.graph.publish(celsius, round(reading, 1), key=zone)
+        nodes["press-1"].bridge.graph.publish_many(load, [noise.gauss(80, 3) for _ in range(200)])
         if step % 5 == 0:
             nodes["press-1"].publish(parts, make_part(EARLIER_PARTS + 1 + step // 5))
         if step % 10 == 0:
-            nodes["weather"].graph.publish(wind, noise.uniform(2, 4))
-            nodes["weather"].graph.publish(rain, noise.uniform(0, 1))
+            nodes["weather"].bridge.graph.publish(wind, noise.uniform(2, 4))
+            nodes["weather"].bridge.graph.publish(rain, noise.uniform(0, 1))
         await asyncio.sleep(0.1)
 
 

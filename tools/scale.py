@@ -30,13 +30,13 @@ from meshfold.mesh import Node
 
 name, context, routes = sys.argv[1:]
 with Node.open(name, context=context) as node:
-    use = {"n1": node.share, "n2": node.read}.get(name)
+    use = {"n1": node.bridge.share, "n2": node.bridge.read}.get(name)
     bridges = [use(route("n1", "idle", f"r{n}", schema=Schema.int()))
         for n in range(int(routes) if use else 0)]
     for bridge in bridges:
         bridge.ready(120).result()
         if name == "n1":
-            node.graph.publish(bridge.route, 1)
+            node.bridge.graph.publish(bridge.route, 1)
     for _ in sys.stdin:
         print(sum(member.alive for member in node.diagnostics.members()), flush=True)
 """

@@ -54,12 +54,12 @@ class Ours(Viewer, Member):
 
     async def send(self, frames: int) -> None:
         picture = _picture()
-        await self.node.share(FRAMES).ready(WAIT_S)
-        await on_the_beat(HERTZ, frames / HERTZ, lambda _: self.node.graph.publish(FRAMES, picture))
+        await self.node.bridge.share(FRAMES).ready(WAIT_S)
+        await on_the_beat(HERTZ, frames / HERTZ, lambda _: self.node.bridge.graph.publish(FRAMES, picture))
 
     async def read(self) -> None:
-        self.node.graph.observe(FRAMES, lambda event: self.see(event.value))
-        self.node.read(FRAMES)
+        self.node.bridge.graph.observe(FRAMES, lambda event: self.see(event.value))
+        self.node.bridge.read(FRAMES)
 
 
 class Theirs(Viewer):

@@ -30,8 +30,8 @@ class Sensor(Member):
 
     async def fill(self, keys: int) -> None:
         names = [f"tag-{number % keys}" for number in range(WINDOW * keys)]
-        shared = await self.node.share(READINGS).ready(WAIT_S)
-        self.node.graph.publish_many(READINGS, [1.0] * len(names), keys=names)
+        shared = await self.node.bridge.share(READINGS).ready(WAIT_S)
+        self.node.bridge.graph.publish_many(READINGS, [1.0] * len(names), keys=names)
         await shared.reached("broker", WAIT_S)
 
     async def store_singly(self, events: int, keys: int) -> None:

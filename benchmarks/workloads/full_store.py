@@ -63,7 +63,7 @@ class Fleet(Member):
     async def open(self, devices: int, age_s: float) -> None:
         self.routes = [mf.route(f"plant/m-{n}/readings", Reading, retention="7d") for n in range(devices)]
         self.row = 0
-        shared = self.node.share(TABLE)
+        shared = self.node.bridge.share(TABLE)
         await self.node.publish(TABLE, 900.0, until="broker", timeout=WAIT_S)
         await shared.close()
         (self.log,) = _instances(DurableLog)

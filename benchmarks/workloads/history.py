@@ -34,14 +34,14 @@ class Plant(Member):
 
     async def fill(self, first: int, end: int) -> str:
         """Return the id of the last event."""
-        shared = await self.node.share(READINGS).ready(WAIT_S)
+        shared = await self.node.bridge.share(READINGS).ready(WAIT_S)
         values = [reading(number) for number in range(BATCH)]
         keys = [value.machine for value in values]
         for start in range(first, end, BATCH):
             times = list(range(start * STEP_NS, (start + BATCH) * STEP_NS, STEP_NS))
-            self.node.graph.publish_many(READINGS, values, times=times, keys=keys)
+            self.node.bridge.graph.publish_many(READINGS, values, times=times, keys=keys)
             await shared.reached("broker", WAIT_S)
-        last = self.node.graph.latest(READINGS)
+        last = self.node.bridge.graph.latest(READINGS)
         assert last is not None
         return last.id
 

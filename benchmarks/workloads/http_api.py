@@ -34,7 +34,7 @@ class Ours(Member):
     """An API node."""
 
     async def serve(self) -> str:
-        await self.node.append(READINGS, [])
+        await self.node.bridge.append(READINGS, [])
         self._serving = HttpApi("127.0.0.1:0").serving(self.node)
         return f"{await self._serving.__aenter__()}/v1/routes/{READINGS.text}/events"
 

@@ -49,18 +49,20 @@ class Meters(Member):
 
     async def fill(self, keys: int) -> None:
         self.delays_ns: list[int] = []
-        self.node.graph.observe(TOTALS, lambda event: self.delays_ns.append(time.time_ns() - event.time))
-        self.node.read(TOTALS, since="first")
-        shared = await self.node.share(USE).ready(WAIT_S)
+        self.node.bridge.graph.observe(
+            TOTALS, lambda event: self.delays_ns.append(time.time_ns() - event.time)
+        )
+        self.node.bridge.read(TOTALS, since="first")
+        shared = await self.node.bridge.share(USE).ready(WAIT_S)
         for first in range(0, keys, FILL_BATCH):
             names = [_meter(number) for number in range(first, min(keys, first + FILL_BATCH))]
-            self.node.graph.publish_many(USE, [0] * len(names), keys=names)
+            self.node.bridge.graph.publish_many(USE, [0] * len(names), keys=names)
             await shared.reached("broker", WAIT_S)
 
     async def run(self, keys: int, seconds: float) -> float:
         """Return the median delay of the totals, in seconds."""
         self.delays_ns.clear()
-        publish = self.node.graph.publish_many
+        publish = self.node.bridge.graph.publish_many
         await on_the_beat(HERTZ, seconds, lambda _: publish(USE, [1] * BATCH, keys=_some_meters(keys)))
         await until(lambda: len(self.delays_ns) >= round(HERTZ * seconds) * BATCH)
         return median(self.delays_ns) / 1e9

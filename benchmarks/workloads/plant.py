@@ -59,7 +59,7 @@ class Ours(Tags, Member):
 
     async def share(self, way: Way) -> None:
         self.routes = self._routes(way)
-        for bridge in [self.node.share(route) for route in self.routes.values()]:
+        for bridge in [self.node.bridge.share(route) for route in self.routes.values()]:
             await bridge.ready(WAIT_S)
 
     async def read(self, way: Way) -> None:
@@ -73,12 +73,12 @@ class Ours(Tags, Member):
                 await self.node.on(route, batch=1024, name="historian/{route}")(historian).ready(WAIT_S)
             return
         for route in routes:
-            self.node.graph.observe(route, lambda event: self.values.append(event.value))
-        for bridge in [self.node.read(route) for route in routes]:
+            self.node.bridge.graph.observe(route, lambda event: self.values.append(event.value))
+        for bridge in [self.node.bridge.read(route) for route in routes]:
             await bridge.ready(WAIT_S)
 
     async def run(self, seconds: float) -> None:
-        publish = self.node.graph.publish
+        publish = self.node.bridge.graph.publish
         keyed = self.routes.get("")
 
         def scan(number: int) -> None:

@@ -99,7 +99,9 @@ class Gateway(Member):
 
     async def start(self) -> None:
         for name in ("values", "quality", "refused"):
-            await self.node.share(mf.route(f"gateway/line-7/{name}", float, retention="7d")).ready(WAIT_S)
+            await self.node.bridge.share(mf.route(f"gateway/line-7/{name}", float, retention="7d")).ready(
+                WAIT_S
+            )
 
 
 class PeerKiln(_Producer):

@@ -283,10 +283,10 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
     async def refuse(old: str, new: str, problem: str) -> None:
         good = file.read_text()
         change(old, new)
-        await until(lambda: problem in "".join(nodes[-1].graph.problems.lines()))
+        await until(lambda: problem in "".join(nodes[-1].bridge.graph.problems.lines()))
         await more_sums("second")
         file.write_text(good)
-        await until(lambda: not nodes[-1].graph.problems.open())
+        await until(lambda: not nodes[-1].bridge.graph.problems.open())
 
     async with running(bench, file) as (gateway, nodes):
         await more_sums("first")
@@ -310,7 +310,7 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
     change('sums", schema = "float"', 'sums", schema = "json"')
     change('"30d"', '"40d"')
     async with running(bench, file) as (gateway, nodes):
-        await until(lambda: "is not applied" in "".join(nodes[-1].graph.problems.lines()))
+        await until(lambda: "is not applied" in "".join(nodes[-1].bridge.graph.problems.lines()))
         sums = await more_sums("second")
         assert (len(nodes), gateway.plan.routes["sums"].retention) == (2, "30d")
     assert sums == [sum(range(5 * place, 5 * place + 5)) for place in range(len(sums))]

@@ -202,7 +202,7 @@ async def test_a_rewind_taints_all_totals_between_a_retirement_and_the_new_log(
     )
     depot = await mesh.start("depot")
     fleet = mf.route("{site}/cold/rows", Row, retention="30d")
-    depot.share(fleet.of("depot"))
+    depot.bridge.share(fleet.of("depot"))
     totals = mf.route("office/cold/totals", int, retention="30d")
     rows = store.office.pipe(fleet).key_by(lambda _: "all")
     rows.window(width="5s", aggregate=mf.count()).into(totals, name="totals")
@@ -210,7 +210,7 @@ async def test_a_rewind_taints_all_totals_between_a_retirement_and_the_new_log(
     async def run_depot(until_s: int) -> None:
         while time.time() < store.first_s + until_s:
             # So many, that a replay releases its results in several steps.
-            depot.graph.publish_many(fleet.of("depot"), [Row(1, 1)] * 30)
+            depot.bridge.graph.publish_many(fleet.of("depot"), [Row(1, 1)] * 30)
             await mesh.advance(1)
 
     store.first_s = int(time.time()) // 5 * 5 - 5
@@ -308,9 +308,9 @@ async def test_totals_do_not_wait_for_a_backlog_that_a_restore_has_lost(
     store = Store(mesh, tmp_path)
     await store.start()
     totals: list[int] = []
-    rows = store.office.graph.pipe(ROWS).key_by(lambda _: "all")
+    rows = store.office.bridge.graph.pipe(ROWS).key_by(lambda _: "all")
     rows.window(width="5s", aggregate=mf.count()).results("final").observe(totals.append)
-    store.office.read(ROWS, since="first")
+    store.office.bridge.read(ROWS, since="first")
     await store.measure(range(7), "east")
     await store.take_image()
     with monkeypatch.context() as patch:
@@ -439,10 +439,10 @@ async def test_what_a_restored_gateway_sends_without_voters_is_a_gap(
     route: mf.Route[Any] = ROWS if local else RAW
     counts = mf.route("office/cold/counts", int)
     await store.start()
-    graph = store.office.graph
+    graph = store.office.bridge.graph
     graph.pipe(route).window(width="1m", aggregate=mf.count()).into(counts)
     results = graph.stream(counts)
-    store.office.read(route, since="first")
+    store.office.bridge.read(route, since="first")
     store.first_s -= store.first_s % 60
     await store.measure(range(7), "east")
     await store.take_image()

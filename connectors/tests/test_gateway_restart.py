@@ -143,7 +143,7 @@ class Plant:
     def problems(self) -> str:
         node = self.mesh.node("gateway")
         assert node is not None
-        return "\n".join(node.graph.problems.lines())
+        return "\n".join(node.bridge.graph.problems.lines())
 
     async def is_ready(self) -> bool:
         node = self.mesh.node("gateway")

@@ -112,8 +112,8 @@ class Readers:
 
     async def read(self, since: Any) -> Values:
         async with self.bench.mesh.node("viewer") as node:
-            with node.graph.stream(DAYS) as events:
-                node.read(DAYS, since=since)
+            with node.bridge.graph.stream(DAYS) as events:
+                node.bridge.read(DAYS, since=since)
                 async for event in events:
                     yield event.value
 

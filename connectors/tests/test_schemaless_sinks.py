@@ -99,7 +99,7 @@ async def publish(mesh: SimulatedMesh, site: str, schema: Any, value: Any, versi
     """Publish from a new process, because a node cannot change the schema of a route."""
     node = await mesh.start(site)
     entry = RouteEntry(address=f"{site}/line/rows", schema=schema, version=version)
-    await node.append(entry.route(), [(value, {})])
+    await node.bridge.append(entry.route(), [(value, {})])
     await mesh.stop(site)
 
 

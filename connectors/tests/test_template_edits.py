@@ -205,7 +205,7 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
     (runner,) = nodes[-1]._running().consumer_runtime.consumers.runners()
     assert isinstance(runner, GraphRunner)
     await until(lambda: not runner.task.has_work())
-    await until(lambda: not nodes[-1].graph.problems.open())
+    await until(lambda: not nodes[-1].bridge.graph.problems.open())
 
 
 async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or_rebuilt(

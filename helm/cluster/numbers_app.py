@@ -19,13 +19,13 @@ RATE = 1000
 
 async def publish(node: Node, stop: asyncio.Event) -> None:
     """Publish consecutive numbers."""
-    await node.share(NUMBERS).ready(120)
+    await node.bridge.share(NUMBERS).ready(120)
     begun = time.monotonic()
     sent = 0
     while not stop.is_set():
         await asyncio.sleep(0.05)
         due = int((time.monotonic() - begun) * RATE)
-        node.graph.publish_many(NUMBERS, list(range(sent, due)))
+        node.bridge.graph.publish_many(NUMBERS, list(range(sent, due)))
         sent = due
 
 
@@ -45,8 +45,8 @@ async def count(node: Node, stop: asyncio.Event) -> None:
         Path("ledger.new").write_text(json.dumps(ledger))
         Path("ledger.new").replace("ledger")
 
-    with node.graph.observe(NUMBERS, note):
-        node.read(NUMBERS)
+    with node.bridge.graph.observe(NUMBERS, note):
+        node.bridge.read(NUMBERS)
         while not stop.is_set():
             await asyncio.to_thread(save)
             await asyncio.sleep(0.5)

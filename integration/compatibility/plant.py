@@ -54,7 +54,7 @@ def weights_of(*grams: int) -> list[Weight]:
 
 async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
     for route in (weights, limits, jobs):
-        node.share(route)
+        node.bridge.share(route)
 
     @node.serve(tare)
     async def subtract(grams: int) -> int:

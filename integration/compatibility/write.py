@@ -125,7 +125,7 @@ async def record_the_sensor(mesh: SavedMesh) -> list[Sent]:
         # A later release may take longer to start.
         await mesh.advance("20s")
         sensor = await mesh.start(plant.sensor_app)
-        await sensor.share(plant.live).ready()
+        await sensor.bridge.share(plant.live).ready()
         await mesh.advance("3s")
         await sensor.publish(plant.live, Weight(30))
         await sensor.publish(plant.live, Weight(40, "long " * 400))

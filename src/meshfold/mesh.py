@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.settlements import Settlement as Settlement
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
     from meshfold_mesh.live import Bridge, Publisher
+    from meshfold_mesh.live import Subscriber as Subscriber
     from meshfold_mesh.log.subscriptions.follower import StreamBatch as StreamBatch
     from meshfold_mesh.member.context import Context
     from meshfold_mesh.node import Member as Member
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.diagnostics import NodeDiagnostics as NodeDiagnostics
     from meshfold_mesh.node.history import Exported as Exported
     from meshfold_mesh.node.local_mesh import LocalMesh
+    from meshfold_mesh.node.node_bridge import NodeBridge as NodeBridge
     from meshfold_mesh.node.node_tokens import NodeTokens as NodeTokens
     from meshfold_mesh.node.placement import NodePlacement
     from meshfold_mesh.node.processing.handler import Handler as Handler
@@ -94,6 +96,8 @@ _HOMES = {
     "NodeLog": "meshfold_mesh.rpc.control_log",
     "NodePlacement": "meshfold_mesh.node.placement",
     "Publisher": "meshfold_mesh.live",
+    "Subscriber": "meshfold_mesh.live",
+    "NodeBridge": "meshfold_mesh.node.node_bridge",
     "NodeAdmin": "meshfold_mesh.node.admin",
     "NodeDiagnostics": "meshfold_mesh.node.diagnostics",
     "Problem": "meshfold_mesh.protocol.problem",

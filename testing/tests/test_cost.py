@@ -104,7 +104,7 @@ async def plant(mesh: SimulatedMesh) -> Plant:
 async def test_an_idle_mesh_sends_little_and_writes_almost_nothing(mesh: SimulatedMesh) -> None:
     gateway = await mesh.start("gateway")
     for name in ("values", "quality", "refused"):
-        gateway.share(mf.route(f"gateway/line/{name}", float, retention="7d"))
+        gateway.bridge.share(mf.route(f"gateway/line/{name}", float, retention="7d"))
     await mesh.advance(45)
     # By then, the quiet routes have a progress report every three minutes.
     await mesh.skip("30m")

@@ -34,9 +34,9 @@ async def broken_task() -> None:
 
 
 BREAKS: dict[str, Callable[[mf.Node], object]] = {
-    "observer": lambda node: node.graph.observe(COUNTS, broken),
-    "queued observer": lambda node: node.graph.observe(COUNTS, broken, capacity=8),
-    "operator": lambda node: node.graph.pipe(COUNTS).map(broken).into(HALVES, name="half"),
+    "observer": lambda node: node.bridge.graph.observe(COUNTS, broken),
+    "queued observer": lambda node: node.bridge.graph.observe(COUNTS, broken, capacity=8),
+    "operator": lambda node: node.bridge.graph.pipe(COUNTS).map(broken).into(HALVES, name="half"),
     "pipeline": lambda node: node.pipeline("half", failover=True, outputs=[HALVES])(
         lambda graph: graph.pipe(COUNTS).map(broken).into(HALVES, name="half")
     ),
@@ -49,9 +49,9 @@ BREAKS: dict[str, Callable[[mf.Node], object]] = {
 @pytest.mark.parametrize("what", BREAKS)
 def test_an_error_that_nobody_handles_fails_the_test(what: str) -> None:
     async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.share(COUNTS)
+        node.bridge.share(COUNTS)
         BREAKS[what](node)
-        node.graph.publish(COUNTS, 1)
+        node.bridge.graph.publish(COUNTS, 1)
 
     async def test(mesh: SimulatedMesh) -> None:
         await mesh.apply('[roles.worker]\nruns = ["*"]\n[nodes]\nworker = ["sensor"]')
@@ -137,9 +137,9 @@ def test_an_unexplained_event_fails_the_test(monkeypatch: pytest.MonkeyPatch) ->
 
     async def test(mesh: SimulatedMesh) -> None:
         sensor, panel = await mesh.start("sensor", "panel")
-        await sensor.share(COUNTS).ready()
-        await panel.read(COUNTS).ready()
-        sensor.graph.publish(COUNTS, 1)
+        await sensor.bridge.share(COUNTS).ready()
+        await panel.bridge.read(COUNTS).ready()
+        sensor.bridge.graph.publish(COUNTS, 1)
         await mesh.advance(2)
 
     monkeypatch.setattr(Reporter, "own", miscounted)
@@ -151,11 +151,11 @@ def test_the_same_seed_gives_the_same_run() -> None:
     async def test(mesh: SimulatedMesh) -> object:
         sensor, panel = await mesh.start("sensor", "panel")
         events = list[object]()
-        panel.graph.observe(COUNTS, lambda event: events.append((event.id, event.time)))
-        sensor.share(COUNTS)
-        bridge = panel.read(COUNTS)
+        panel.bridge.graph.observe(COUNTS, lambda event: events.append((event.id, event.time)))
+        sensor.bridge.share(COUNTS)
+        bridge = panel.bridge.read(COUNTS)
         with mesh.disconnect(sensor):
-            sensor.graph.publish(COUNTS, 1)
+            sensor.bridge.graph.publish(COUNTS, 1)
             await mesh.advance(20)
         await mesh.until(lambda: events)
         return events, dict(bridge.counters), mesh.timeline.lines(), mesh.timeline.digest()

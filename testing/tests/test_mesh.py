@@ -21,7 +21,7 @@ DAY_S = 86_400
 
 
 async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
-    node.share(COUNTS)
+    node.bridge.share(COUNTS)
 
 
 async def reader(mesh: SimulatedMesh, site: str | None = None, name: str | None = None) -> list[int]:
@@ -31,8 +31,8 @@ async def reader(mesh: SimulatedMesh, site: str | None = None, name: str | None 
     async def reader_app(node: mf.Node, stop: asyncio.Event) -> None:
         counts = COUNTS if site is None else COUNTS.at_site(site)
         if name is None:
-            node.graph.observe(counts, lambda event: values.append(event.value))
-            node.read(counts)
+            node.bridge.graph.observe(counts, lambda event: values.append(event.value))
+            node.bridge.read(counts)
         else:
             node.on(counts, name=name)(values.append)
 
@@ -57,7 +57,7 @@ async def test_members_are_names_or_apps_or_both(mesh: SimulatedMesh) -> None:
 async def test_durable_events_wait_during_a_cut(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     values = await reader(mesh, name="table")
     with mesh.disconnect(sensor):
-        sensor.graph.publish(COUNTS, 1)
+        sensor.bridge.graph.publish(COUNTS, 1)
         await mesh.advance("31s")
         assert not values
         assert "sensor" in " ".join((await mesh.status()).problems)
@@ -67,10 +67,10 @@ async def test_durable_events_wait_during_a_cut(mesh: SimulatedMesh, sensor: mf.
 async def test_a_cut_can_be_one_way(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     values = await reader(mesh)
     with mesh.disconnect("reader", direction="out"):
-        sensor.graph.publish(COUNTS, 1)
+        sensor.bridge.graph.publish(COUNTS, 1)
         await mesh.advance(1)
     with mesh.disconnect("reader", direction="in"):
-        sensor.graph.publish(COUNTS, 2)
+        sensor.bridge.graph.publish(COUNTS, 2)
         await mesh.advance(1)
         assert values == [1]
 
@@ -78,11 +78,11 @@ async def test_a_cut_can_be_one_way(mesh: SimulatedMesh, sensor: mf.Node) -> Non
 async def test_a_delay_holds_events_back(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     level = mf.route("sensor/line/level", int)
     values = list[int]()
-    await sensor.share(level).ready()
+    await sensor.bridge.share(level).ready()
     await (await mesh.start("reader")).on(level, name="table")(values.append).ready()
     with mesh.delay("reader", "400ms"):
         begun_s = mesh.elapsed_s
-        sensor.graph.publish(level, 1)
+        sensor.bridge.graph.publish(level, 1)
         await mesh.until(lambda: values)
         assert mesh.elapsed_s - begun_s == pytest.approx(0.4, abs=0.05)
 
@@ -90,13 +90,13 @@ async def test_a_delay_holds_events_back(mesh: SimulatedMesh, sensor: mf.Node) -
 async def test_a_slow_line_holds_large_events_back(mesh: SimulatedMesh) -> None:
     images = mf.route("camera", "line", "image", schema=mf.Schema.bytes())
     camera, panel = await mesh.start("camera", "panel")
-    await camera.share(images).ready()
-    await panel.read(images).ready()
+    await camera.bridge.share(images).ready()
+    await panel.bridge.read(images).ready()
     await mesh.advance(2)
     with mesh.bandwidth(camera, 50_000):
         begun_s = mesh.elapsed_s
-        camera.graph.publish(images, mesh.random.randbytes(100_000))
-        await mesh.until(lambda: panel.graph.latest_by_key(images))
+        camera.bridge.graph.publish(images, mesh.random.randbytes(100_000))
+        await mesh.until(lambda: panel.bridge.graph.latest_by_key(images))
         assert mesh.elapsed_s - begun_s == pytest.approx(2, abs=0.1)
 
 
@@ -113,7 +113,7 @@ async def test_a_killed_app_runs_no_more_code_and_its_disk_stays(
 
     await mesh.start(careful_app)
     with mesh.disconnect(sensor):
-        sensor.graph.publish(COUNTS, 1)
+        sensor.bridge.graph.publish(COUNTS, 1)
         await mesh.advance(1)
         mesh.kill(sensor)
         mesh.kill("careful")
@@ -130,7 +130,7 @@ async def test_a_killed_app_runs_no_more_code_and_its_disk_stays(
 async def test_a_restart_can_bring_another_version(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     async def second_version(node: mf.Node, stop: asyncio.Event) -> None:
         await sensor_app(node, stop)
-        node.graph.publish(COUNTS, 2)
+        node.bridge.graph.publish(COUNTS, 2)
 
     values = await reader(mesh, name="table")
     restarted = await mesh.restart(sensor, second_version)
@@ -141,7 +141,7 @@ async def test_a_restart_can_bring_another_version(mesh: SimulatedMesh, sensor: 
 async def test_a_paused_node_catches_up(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     values = await reader(mesh)
     with mesh.pause("reader"):
-        sensor.graph.publish(COUNTS, 1)
+        sensor.bridge.graph.publish(COUNTS, 1)
         await mesh.advance(2)
         assert not values
     assert await mesh.until(lambda: values) == [1]
@@ -151,7 +151,7 @@ async def test_a_full_disk_is_a_problem_and_loses_nothing(mesh: SimulatedMesh, s
     values = await reader(mesh, name="table")
     with mesh.fill_disk(sensor):
         for number in range(3):
-            sensor.graph.publish(COUNTS, number)
+            sensor.bridge.graph.publish(COUNTS, number)
             await mesh.advance(3)
         assert "disk" in " ".join((await mesh.status()).problems)
     await mesh.advance(11)
@@ -164,7 +164,7 @@ async def test_a_broker_whose_disk_was_full_stores_again_after_a_restart(
 ) -> None:
     values = await reader(mesh, name="table")
     with mesh.fill_disk("broker"):
-        sensor.graph.publish(COUNTS, 1)
+        sensor.bridge.graph.publish(COUNTS, 1)
         await mesh.advance(15)
         assert not values
         assert (await mesh.status()).problems
@@ -174,15 +174,15 @@ async def test_a_broker_whose_disk_was_full_stores_again_after_a_restart(
 
 async def test_a_wrong_clock_dates_events_and_is_a_problem(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     with mesh.set_clock(sensor, "-2m"):
-        assert time.time_ns() - sensor.graph.publish(COUNTS, 1).time == 120 * 10**9
+        assert time.time_ns() - sensor.bridge.graph.publish(COUNTS, 1).time == 120 * 10**9
         await mesh.advance(10)
         assert "clock" in " ".join((await mesh.status()).problems)
     with mesh.set_clock(sensor, datetime(1970, 1, 2, tzinfo=UTC)):
-        assert sensor.graph.publish(COUNTS, 2).time / 1e9 == pytest.approx(DAY_S)
+        assert sensor.bridge.graph.publish(COUNTS, 2).time / 1e9 == pytest.approx(DAY_S)
 
 
 async def test_a_wiped_broker_is_filled_again_by_the_producer(mesh: SimulatedMesh, sensor: mf.Node) -> None:
-    sensor.graph.publish(COUNTS, 1)
+    sensor.bridge.graph.publish(COUNTS, 1)
     await mesh.advance(3)
     await mesh.stop(sensor)
     mesh.wipe_broker()
@@ -221,10 +221,10 @@ async def test_a_skip_ends_a_grant(mesh: SimulatedMesh) -> None:
     guest = await mesh.start("guest")
     await mesh.command("grant issue guest plant/line/count --action OWN --for 2d")
     await mesh.advance(2)
-    guest.share(others).close()
+    guest.bridge.share(others).close()
     await mesh.skip("9d")
     with pytest.raises(GrantDenied):
-        guest.share(others)
+        guest.bridge.share(others)
 
 
 @pytest.mark.mesh(grace="30d")
@@ -257,7 +257,7 @@ async def test_a_link_carries_events_to_another_site_after_a_cut(
     await mesh.link(bergen, routes=["sensor/>"])
     values = await reader(bergen, site=mesh.name)
     with mesh.disconnect("relay"):
-        sensor.graph.publish(COUNTS, 1)
+        sensor.bridge.graph.publish(COUNTS, 1)
         await mesh.advance(20)
         assert not values
     assert await mesh.until(lambda: values) == [1]

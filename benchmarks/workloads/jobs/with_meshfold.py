@@ -48,9 +48,9 @@ class _Producer(Member, Producer):
         self._pending = deque[Awaitable[object]]()
         names = [f"m-{number}" for number in range(case.machines)]
         if case.job == "join":
-            shared = await self.node.share(LIMITS).ready(WAIT_S)
+            shared = await self.node.bridge.share(LIMITS).ready(WAIT_S)
             times = [(start_ms - 1) * 10**6] * len(names)
-            self.node.graph.publish_many(
+            self.node.bridge.graph.publish_many(
                 LIMITS, [Limit(name, LIMIT) for name in names], keys=names, times=times
             )
             await shared.reached("broker", WAIT_S)
@@ -58,14 +58,16 @@ class _Producer(Member, Producer):
         for name in names if case.is_fleet else ():
             node = await mf.Node.open(name, context=context).__aenter__()
             self._devices[name] = node, self._route.of(name)
-            await node.share(self._route.of(name)).ready(WAIT_S)
+            await node.bridge.share(self._route.of(name)).ready(WAIT_S)
         if not case.is_fleet:
-            self._shared = await self.node.share(self._route).ready(WAIT_S)
+            self._shared = await self.node.bridge.share(self._route).ready(WAIT_S)
 
     async def send_part(self, part: slice, rate: int) -> None:
         times = [time_ms * 10**6 for time_ms in self.times_ms[part]]
         if not (rate or self.case.is_fleet):
-            self.node.graph.publish_many(self._route, self.records[part], keys=self.keys[part], times=times)
+            self.node.bridge.graph.publish_many(
+                self._route, self.records[part], keys=self.keys[part], times=times
+            )
             await self._shared.reached("broker", WAIT_S)
             return
         for reading, key, time in zip(self.records[part], self.keys[part], times, strict=True):

@@ -92,13 +92,13 @@ class Site(Member):
         """Share the inputs of a query. Return how many records it reads."""
         self.calls = list(QUERIES[number].calls(self.records))
         routes = [INPUTS[kind] for kind in QUERIES[number].reads]
-        self.bridges = [await self.node.share(route).ready(WAIT_S) for route in routes]
+        self.bridges = [await self.node.bridge.share(route).ready(WAIT_S) for route in routes]
         return sum(len(values) for _, values, _ in self.calls)
 
     async def publish(self) -> None:
         """Wait for the broker after each round."""
         for route, values, times in self.calls:
-            self.node.graph.publish_many(route, values, times=times)
+            self.node.bridge.graph.publish_many(route, values, times=times)
             if route == self.bridges[-1].route:
                 for bridge in self.bridges:
                     await bridge.reached("broker", WAIT_S)
@@ -114,8 +114,8 @@ class Site(Member):
 
     async def results(self, number: int, count: int) -> None:
         self.seen: list[object] = []
-        self.node.graph.observe(QUERIES[number].output, lambda event: self.seen.append(event.value))
-        self.node.read(QUERIES[number].output, since="first")
+        self.node.bridge.graph.observe(QUERIES[number].output, lambda event: self.seen.append(event.value))
+        self.node.bridge.read(QUERIES[number].output, since="first")
         await until(lambda: len(self.seen) >= count)
 
     def has(self, results: list[object]) -> bool:

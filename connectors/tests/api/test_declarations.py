@@ -39,12 +39,12 @@ async def until_status(
 
 async def test_a_reader_does_not_declare_a_route(api: ApiMesh) -> None:
     route = mf.route("shop/sales/cards", str, secrecy="none")
-    api.operator.read(route)
+    api.operator.bridge.read(route)
     problem = await api.clients[0].submit(f"routes/{route.text}/events", 404, events=EVENTS)
     assert "has no declaration" in problem["detail"]
     assert route.text not in (await api.clients[0].get("routes")).text
 
-    await api.shop.share(mf.route(route.text, str)).ready()
+    await api.shop.bridge.share(mf.route(route.text, str)).ready()
     await api.clients[0].submit(f"routes/{route.text}/events", events=EVENTS)
     declared = (await look_up(api.operator, route.addr)).declared
     assert declared is not None and (declared.secrecy, declared.declared_by) == ("sealed", "shop")
@@ -52,7 +52,7 @@ async def test_a_reader_does_not_declare_a_route(api: ApiMesh) -> None:
 
 async def test_a_second_writer_cannot_turn_off_encryption(api: ApiMesh) -> None:
     route = mf.route("shop/sales/orders", str, retention="7d")
-    await api.shop.append(route, [])
+    await api.shop.bridge.append(route, [])
     role = '[roles.device]\npublishes = ["shop/sales/orders"]\n[nodes]\ndevice = ["device"]'
     await api.operator.admin.query(RULES_APPLY, RulesText(RULES.replace("[nodes]", role)))
     async with api.mesh.node("device") as device:
@@ -66,13 +66,13 @@ async def test_a_second_writer_cannot_turn_off_encryption(api: ApiMesh) -> None:
 @pytest.mark.parametrize("read", ["shop/sales/acks", "{shop}/sales/votes"])
 async def test_an_event_is_rejected_unless_its_durable_consumer_gets_it(api: ApiMesh, read: str) -> None:
     live = mf.route(read.replace("{shop}", "shop"), str)
-    await api.shop.share(live).ready()
+    await api.shop.bridge.share(live).ready()
     assert (await until_status(api, live, 200))["stored"] is False
     received: asyncio.Queue[str] = asyncio.Queue()
     name = live.addr.stream
     api.operator.on(mf.route(read, str, retention="7d"), name=name)(received.put)
     assert f"the durable consumer {name}" in str((await until_status(api, live, 409))["detail"])
-    await api.shop.append(live.with_options(retention="7d"), [])
+    await api.shop.bridge.append(live.with_options(retention="7d"), [])
     assert (await until_status(api, live, 200))["stored"] is True
     assert await asyncio.wait_for(received.get(), WAIT_S) == "secret"
 
@@ -80,10 +80,10 @@ async def test_an_event_is_rejected_unless_its_durable_consumer_gets_it(api: Api
 async def test_a_value_is_not_published_in_a_unit_that_the_route_no_longer_has(api: ApiMesh) -> None:
     route = mf.route("shop/sales/level", mf.Schema.float(unit="m"))
     events = [{"value": 1.0}]
-    await api.shop.share(route).ready()
+    await api.shop.bridge.share(route).ready()
     await until_status(api, route, 200, events)
     async with api.mesh.node("api-upgraded") as upgraded, api.clients[0].follow(route.text) as messages:
-        await upgraded.share(mf.route(route.text, mf.Schema.float(unit="mm", version=2))).ready()
+        await upgraded.bridge.share(mf.route(route.text, mf.Schema.float(unit="mm", version=2))).ready()
         assert "has changed since" in str((await until_status(api, route, 409, events))["detail"])
         async with asyncio.timeout(WAIT_S):
             assert "has changed since" in [message async for message in messages][-1]["detail"]
@@ -95,9 +95,9 @@ async def test_a_node_that_keeps_an_earlier_compatible_schema_says_so(
     route = mf.route("shop/sales/tips", msgspec.defstruct("Bill", [("cents", int)]))
     newer = mf.route(route.text, msgspec.defstruct("Bill", [("cents", int), ("tip", int, 0)]))
     events = [{"value": {"cents": 1}}]
-    await api.shop.share(route).ready()
+    await api.shop.bridge.share(route).ready()
     await until_status(api, route, 200, events)
     async with api.mesh.node("api-newer") as upgraded, asyncio.timeout(WAIT_S):
-        await upgraded.share(newer).ready()
+        await upgraded.bridge.share(newer).ready()
         while f"an earlier schema of {route.text}" not in caplog.text:
             await until_status(api, route, 200, events)

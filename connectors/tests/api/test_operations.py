@@ -164,7 +164,7 @@ async def test_calls_and_writes(api: ApiMesh) -> None:
     assert "ZeroDivisionError" in (await a.submit(path, 424, value={"item": "tea", "count": 0}))["detail"]
     await a.submit(path, 422, value="tea")
     await a.submit("calls/shop/light/none", 404, value=None)
-    requests = api.shop.graph.stream(LIGHT.request)
+    requests = api.shop.bridge.graph.stream(LIGHT.request)
     written = (
         await a.post("writes/shop/light/level", json={"value": 80, "timeout": 50}, headers=TRACE)
     ).json()
@@ -174,7 +174,7 @@ async def test_calls_and_writes(api: ApiMesh) -> None:
         "ab" * 16,
     )
     assert "the level is negative" in (await a.submit("writes/shop/light/level", 424, value=-1))["detail"]
-    await api.shop.share(LIGHT.state).reached("broker")
+    await api.shop.bridge.share(LIGHT.state).reached("broker")
     (event,) = (await a.read("routes/shop/light/level/latest"))["events"]
     assert (event["value"]["desired"], event["value"]["effective"]) == (-1, 70)
 

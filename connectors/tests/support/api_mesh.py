@@ -85,8 +85,8 @@ async def api_mesh(folder: Path, servers: int = 2) -> AsyncGenerator[ApiMesh]:
         await operator.admin.query(RULES_APPLY, RulesText(RULES))
         shop = await enter(mesh.node("shop"))
         shop.serve(QUOTE)(lambda order: {"each": 6 / order.count})
-        shop.graph.writes.bind(LIGHT).device(_dim)
-        await shop.share(LIGHT.request).ready()
+        shop.bridge.graph.writes.bind(LIGHT).device(_dim)
+        await shop.bridge.share(LIGHT.request).ready()
         token = await operator.tokens.create("till", "till")
         nodes = [await enter(mesh.node(f"api-{number}")) for number in range(servers)]
         urls = [await enter(HttpApi("127.0.0.1:0").serving(node)) for node in nodes]

@@ -36,13 +36,11 @@ def next_state(state: str, trigger: str) -> str:
 
 
 async def app(node: mf.Node, stop: asyncio.Event, inputs: Sequence[mf.Route[Rollup]] = (rollups,)) -> None:
-    node.share(acknowledgements)  # declares the route, so that the page can publish on it
+    node.bridge.share(acknowledgements)  # declares the route, so that the page can publish on it
 
-    @node.pipeline("totals", failover=True, lease="10s")
-    def add_up(graph: mf.Graph) -> None:
-        litres = graph.pipe(inputs[0]).union(*inputs[1:]).map(mf.field("litres"))
-        fleet = litres.key_by(lambda _: "fleet")
-        fleet.window(width="10s", idle="5s", aggregate=mf.sum_()).into(totals)
+    litres = node.pipe(inputs[0]).union(*inputs[1:]).map(mf.field("litres"))
+    fleet = litres.key_by(lambda _: "fleet").window(width="10s", idle="5s", aggregate=mf.sum_())
+    fleet.into(totals, name="totals", failover=True, lease="10s")
 
     @node.pipeline("alarms", failover=True, lease="10s")
     def watch(graph: mf.Graph) -> None:

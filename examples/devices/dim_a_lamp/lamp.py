@@ -19,7 +19,7 @@ async def dim(percent: float) -> float:
 @contextlib.asynccontextmanager
 async def running_lamp() -> AsyncGenerator[Shadow[float, float]]:
     async with mf.Node.open("lamp-3", context="home") as node:
-        shadow = node.graph.writes.bind(brightness)
+        shadow = node.bridge.graph.writes.bind(brightness)
         shadow.device(dim)
-        await node.share(brightness.request).ready(30)
+        await node.bridge.share(brightness.request).ready(30)
         yield shadow

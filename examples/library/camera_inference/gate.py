@@ -19,7 +19,7 @@ class Announce(mf.Actor):
     count = mf.Out(int)
 
     def __init__(self, node: mf.Node) -> None:
-        self.payloads = node.graph.payloads
+        self.payloads = node.bridge.graph.payloads
 
     def run(self, tick: mf.Tick[None]) -> None:
         labels = ["motion"] if tick[self.motion].moving else []
@@ -34,7 +34,7 @@ def camera(node: mf.Node, source: str) -> mf.Network:
         if url.scheme
         else Effects(files=[source], devices=[source])
     )
-    net = mf.Network(node.graph, "gate", effects=effects)
+    net = mf.Network(node.bridge.graph, "gate", effects=effects)
     net.add("camera", mf.template("video.camera", source=source))
     net.add("motion", mf.template("vision.motion", share=0.1))
     net.add("announce", Announce(node))

@@ -32,15 +32,15 @@ def main(source: str, folder: Path) -> None:
     with mf.LocalMesh(folder / "mesh", name="camera") as mesh, mesh.node("hub"):
         subprocess.check_output(["meshfold", "apply", RULES, "--context", "camera"])
         with mesh.node("gate", granted=False) as gate:
-            shared = gate.share(frames).ready().result()
-            with camera(gate, source) as net, gate.graph.stream(frames) as announced:
+            shared = gate.bridge.share(frames).ready().result()
+            with camera(gate, source) as net, gate.bridge.graph.stream(frames) as announced:
                 net.start()
                 list(islice(announced.blocking(timeout=10), FRAMES_MAX))
             shared.reached("broker").result()
 
         # After its restart, the gate still serves the frames, which are on its disk.
         with mesh.node("gate", granted=False) as gate:
-            gate.share(frames)
+            gate.bridge.share(frames)
             for part in (0.5, 1):
                 # The second run of the office continues at the checkpoint of the first.
                 with mesh.node("office", granted=False) as office:

@@ -29,16 +29,16 @@ OPEN = route("edge", "test", "open", schema=Schema.str(), secrecy="none")
 async def count(node: Node, stop: asyncio.Event) -> None:
     """Publish numbers. Each one is written to the ledger before it is published."""
     for r in (NUMBERS, SECRET, OPEN):
-        await node.share(r).ready(READY_S)
+        await node.bridge.share(r).ready(READY_S)
     number = 0
     with LEDGER.open("a") as ledger:
         while not stop.is_set():
             number += 1
             ledger.write(f"{node.incarnation} {number}\n")
             ledger.flush()
-            node.graph.publish(NUMBERS, number)
-            node.graph.publish(SECRET, os.environ["CANARY_SECRET"])
-            node.graph.publish(OPEN, os.environ["CANARY_OPEN"])
+            node.bridge.graph.publish(NUMBERS, number)
+            node.bridge.graph.publish(SECRET, os.environ["CANARY_SECRET"])
+            node.bridge.graph.publish(OPEN, os.environ["CANARY_OPEN"])
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(stop.wait(), PACE_S)
 
@@ -51,7 +51,7 @@ async def collect(node: Node, stop: asyncio.Event) -> None:
             ledger.write(f"{node.incarnation} {event.incarnation.hex()} {event.value}\n")
             ledger.flush()
 
-        with node.graph.observe(NUMBERS, note):
+        with node.bridge.graph.observe(NUMBERS, note):
             for r in (NUMBERS, SECRET, OPEN):
-                node.read(r)
+                node.bridge.read(r)
             await stop.wait()

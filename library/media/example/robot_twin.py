@@ -71,11 +71,11 @@ CAMERA = {"position": [1.2, 1.3, 2.0], "target": [0.1, 0.4, 0], "fov": 38}
 
 async def robot(node: mf.Node) -> None:
     """Publish a target that moves in a circle, with the joint angles that reach it."""
-    with mf.Network(node.graph, "control") as net:
+    with mf.Network(node.bridge.graph, "control") as net:
         net.add("solve", mf.template("scene.inverse_kinematics", objects=ARM, joints=LIMITS, tip="tip"))
         await asyncio.to_thread(net.start)
-        node.graph.connect(net.route("solve.out"), poses)
-        node.share(poses)
+        node.bridge.graph.connect(net.route("solve.out"), poses)
+        node.bridge.share(poses)
         while True:
             phase = time.monotonic() / 2
             target = (0.65 + 0.2 * math.cos(phase), 0.35, 0.2 * math.sin(phase) - 0.2)
@@ -97,15 +97,15 @@ def add_paint(net: mf.Network) -> None:
 
 async def twin(node: mf.Node) -> None:
     """Render a frame for each pose."""
-    with mf.Network(node.graph, "view") as net:
+    with mf.Network(node.bridge.graph, "view") as net:
         net.add("render", mf.template("scene.render", objects=ARM, camera=CAMERA, width=320, height=240))
         add_paint(net)
         net.connect("paint.out", "render.paint")
         await asyncio.to_thread(net.start)
-        node.graph.connect(poses, net.route("render.in"))
-        node.graph.connect(net.route("render.out"), frames)
-        node.share(frames)
-        node.read(poses)
+        node.bridge.graph.connect(poses, net.route("render.in"))
+        node.bridge.graph.connect(net.route("render.out"), frames)
+        node.bridge.share(frames)
+        node.bridge.read(poses)
         await asyncio.Event().wait()
 
 

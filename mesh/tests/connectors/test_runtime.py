@@ -151,7 +151,7 @@ async def test_nothing_is_acknowledged_while_the_disk_fails(
         with monkeypatch.context() as patch:
             patch.setattr(LocalStore, "write", fail)
             log.readings.append(Reading(1.0))
-            await until(lambda: node.graph.latest(NUMBERS))
+            await until(lambda: node.bridge.graph.latest(NUMBERS))
             await hub.diagnostics.report()
             for _ in range(3):
                 with pytest.raises(TimeoutError):
@@ -169,7 +169,7 @@ async def test_readings_that_wait_for_a_stream_are_stored_once_and_hold_up_no_ot
     hub, node = await simulated_mesh.start("panel", "gateway")
     stored = collect(hub, NUMBERS)
     counts = collect(hub, COUNTS)
-    stream = node.graph.stream(NUMBERS, capacity=4, overflow="block")
+    stream = node.bridge.graph.stream(NUMBERS, capacity=4, overflow="block")
     source = node.source("log", log, into=NUMBERS)
     await simulated_mesh.until(lambda: source.counters["published"] == 4)
     await node.publish(COUNTS, 1)
@@ -205,7 +205,7 @@ async def test_what_cannot_be_used_is_refused_and_closes_no_window(mesh: LocalMe
         await until(lambda: numbers and len(refused) == len(bad))
         assert [event.value for event in numbers] == [2.0]
         assert refused[0].value.payload == b"from 2099" and "ahead of this node's" in refused[0].value.reason
-        await until(node.graph.problems.open)
+        await until(node.bridge.graph.problems.open)
         assert "records rejected since it started: 6; the latest: no JSON" in await problems(node)
 
 
@@ -220,7 +220,7 @@ async def test_a_failing_source_is_logged_once_and_so_is_its_recovery(
         (opened,) = (line for line in caplog.messages if "the cable is cut" in line)
         assert "the source log" in opened
         log.error = None
-        await until(lambda: log.acknowledged and not node.graph.problems.open())
+        await until(lambda: log.acknowledged and not node.bridge.graph.problems.open())
         _, cleared = (line for line in caplog.messages if "the cable is cut" in line)
         assert "cleared" in cleared and "has stopped" not in cleared
 

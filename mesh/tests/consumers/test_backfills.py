@@ -106,11 +106,11 @@ async def test_a_rewind_stops_instead_of_tainting_the_windows_that_wait_for_a_wr
         sums.into(HOURLY, name="hourly", failover=True, state_bytes=state_bytes)
 
     depot, _ = await mesh.start("depot", ("centre", centre))
-    await depot.share(FARES).ready()
+    await depot.bridge.share(FARES).ready()
     for first in range(count, 0, -500):
-        depot.graph.publish_many(FARES, [1] * 500, times=[hours_ago(first - n) for n in range(500)])
+        depot.bridge.graph.publish_many(FARES, [1] * 500, times=[hours_ago(first - n) for n in range(500)])
         await mesh.advance(0.5)
-    depot.graph.publish_many(FARES, [7, 1], times=[hours_ago(10 * count), hours_ago(0)])
+    depot.bridge.graph.publish_many(FARES, [7, 1], times=[hours_ago(10 * count), hours_ago(0)])
     await mesh.advance(10)
     await follow_status(mesh)
     assert re.search(r"rewind has stopped .* that depot has published", await findings(mesh))

@@ -87,10 +87,10 @@ async def test_streams_and_history_skip_and_count_invalid_values(
     own = mf.route("truck-2/gps/position", schema, retention=retention)
     tracker, truck = await mesh.start("tracker", "truck-2")
     stream = tracker.stream(fleet)
-    await truck.share(own).ready()
+    await truck.bridge.share(own).ready()
     await mesh.advance(5)
     make = OldPosition if schema is OldPosition else dict
-    truck.graph.publish_many(own, [make(km=km) for km in (-1, 1, -1, -1, 2, -1)])
+    truck.bridge.graph.publish_many(own, [make(km=km) for km in (-1, 1, -1, -1, 2, -1)])
     await mesh.advance(3)
     assert [event.value.km for event in stream.blocking(0)] == [1, 2]
     assert await dropped(mesh) == {"schema": 4}
@@ -127,8 +127,8 @@ async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_other
 
     async def store(node: mf.Node, *values: object) -> None:
         own = mf.route(jobs.text if kind == "queue" else FLEET.of(node.name).text, UNCHECKED, retention="1d")
-        bridge = await node.share(own).ready()
-        node.graph.publish_many(own, [{"km": km} for km in values])
+        bridge = await node.bridge.share(own).ready()
+        node.bridge.graph.publish_many(own, [{"km": km} for km in values])
         await bridge.reached("broker")
 
     await mesh.apply(RULES)

@@ -32,12 +32,12 @@ async def test_at_the_state_limit_the_oldest_windows_become_final_after_a_warnin
     totals = worker.pipe(ENERGY).key_by(mf.key).window(width="1m", aggregate=mf.sum_())
     totals.results("final").into(RESULTS, name="minutes", failover=True, state_bytes=STATE_BYTES)
     await offline.publish(ENERGY, 0.0, key="meter-0", time=start_ns, until="broker")
-    await active.share(ENERGY).ready()
+    await active.bridge.share(ENERGY).ready()
     has_warned = False
     for first in range(0, 1200, 30):
         times = [start_ns + minute * MINUTE for minute in range(first, first + 30) for _ in range(10)]
         keys = [f"meter-{number % 10}" for number in range(300)]
-        active.graph.publish_many(ENERGY, [1.0] * 300, times=times, keys=keys)
+        active.bridge.graph.publish_many(ENERGY, [1.0] * 300, times=times, keys=keys)
         await mesh.advance(3)
         if not has_warned and any("state_bytes" in line for line in (await mesh.status()).warnings):
             has_warned = True
@@ -64,14 +64,14 @@ async def test_a_device_that_invents_keys_or_origins_stops_no_window_of_another(
     worker, honest, broken = await mesh.start("worker", "truck-1", "truck-2")
     sums = worker.pipe(FUEL).window(width="1m", aggregate=mf.sum_())
     sums.into(RESULTS, name="sums", failover=True, state_bytes=STATE_BYTES)
-    await broken.share(FUEL.of(broken.name)).ready()
+    await broken.bridge.share(FUEL.of(broken.name)).ready()
     for step in range(12):
         await honest.publish(FUEL.of(honest.name), 1.0, time=start_ns + step * 20 * SECOND)
         keys = [f"invented-{step}-{number}" for number in range(1000)]
         route = FUEL.of(broken.name)
         for key in keys:
             envelope: Any = {origin: key}
-            broken.graph.publish(route, 1.0, time=start_ns, **envelope)
+            broken.bridge.graph.publish(route, 1.0, time=start_ns, **envelope)
         await mesh.advance(2)
     own = [event for event in await honest.history(RESULTS) if event.device == honest.name]
     assert [(event.value, list(event.taints)) for event in own if not event.provisional] == [(3.0, [])] * 3

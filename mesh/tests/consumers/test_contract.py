@@ -213,7 +213,7 @@ async def test_rule_5_checkpoints_have_only_the_changes_and_are_rare_while_nothi
     monkeypatch.setattr("meshfold_mesh.consumers.pipelines.output_progress.QUIET_SHARE", 1000)
     monkeypatch.setattr(ChangelogState, "apply", measuring)
     for _ in range(20):
-        job.source.graph.publish_many(NUMBERS, list(range(SILENT, SILENT + job.keys)))
+        job.source.bridge.graph.publish_many(NUMBERS, list(range(SILENT, SILENT + job.keys)))
         await job.mesh.advance(1)
     whole_bytes = max(sizes)
     tasks = 2 if job.place == "partitions" else 1

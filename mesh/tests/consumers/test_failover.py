@@ -62,7 +62,7 @@ async def test_outputs_of_the_last_commit_arrive_once(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, sent: bool
 ) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         first = await a.pipeline("line/totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
         second = await b.pipeline("line/totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
         assert (first.running, second.running) == (("main",), ())
@@ -78,9 +78,9 @@ async def test_outputs_of_the_last_commit_arrive_once(
 
         monkeypatch.setattr(runner, "_send", hang)
         totals = collect(hub, TOTALS)
-        cause = hub.graph.publish(NUMBERS, 1)
+        cause = hub.bridge.graph.publish(NUMBERS, 1)
         await until(stuck.is_set)
-        hub.graph.publish(NUMBERS, 2)
+        hub.bridge.graph.publish(NUMBERS, 2)
         await first.close()
         await until(lambda: len(totals) >= 2)
         assert [(one.seq, one.value) for one in totals] == [(1, 1), (2, 3)]
@@ -94,7 +94,7 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
 ) -> None:
     monkeypatch.setattr(Lease, "_lose", lambda self: None)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         first = a.pipeline("totals", failover=True, lease=LEASE_S)(
             lambda graph: graph.pipe(NUMBERS).flat_map(lambda one: [-1] * 9).into(TOTALS)
         )
@@ -103,9 +103,9 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
         second = b.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
         totals = collect(hub, TOTALS)
         await until(lambda: second.running)
-        hub.graph.publish(NUMBERS, 1)
+        hub.bridge.graph.publish(NUMBERS, 1)
         await until(lambda: not first.running)
-        hub.graph.publish(NUMBERS, 2)
+        hub.bridge.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) >= 2)
         assert [one.value for one in totals] == [1, 3]
 
@@ -138,8 +138,8 @@ async def test_work_needs_its_grant(mesh: LocalMesh) -> None:
         with pytest.raises(GrantDenied):
             await outsider.election("consumers/totals/main").campaign()
         consumer = await a.pipeline("totals", partitions=1)(add_up).ready(WAIT_S)
-        hub.share(NUMBERS)
-        hub.graph.publish(NUMBERS, 1)
+        hub.bridge.share(NUMBERS)
+        hub.bridge.graph.publish(NUMBERS, 1)
         await until(lambda: consumer.counters["read"] == 1)
 
 
@@ -153,16 +153,16 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         plans = [node.plan_join("bills", left, right, partitions=3) for node in (a, b)]
         consumers = [plan.install(value[0]["count"] * value[1]["price"], TOTALS) for plan in plans]
-        prices = hub.share(PRICES)
-        hub.share(ORDERS)
-        hub.graph.publish_many(PRICES, [{"article": at, "price": at} for at in range(10)])
+        prices = hub.bridge.share(PRICES)
+        hub.bridge.share(ORDERS)
+        hub.bridge.graph.publish_many(PRICES, [{"article": at, "price": at} for at in range(10)])
         await prices.reached("broker", timeout=WAIT_S)
         await until(lambda: [len(consumer.running) for consumer in consumers] in ([1, 2], [2, 1]))
         totals = collect(hub, TOTALS)
-        hub.graph.publish_many(ORDERS, [{"article": 7, "count": 1}] * 30)
+        hub.bridge.graph.publish_many(ORDERS, [{"article": 7, "count": 1}] * 30)
         await until(lambda: len(totals) == 30)
         await consumers[0].close()
-        hub.graph.publish_many(ORDERS, [{"article": at, "count": 100} for at in range(10)])
+        hub.bridge.graph.publish_many(ORDERS, [{"article": at, "count": 100} for at in range(10)])
         await until(lambda: len(totals) >= 40 and plans[1].explain().items == 40)
         assert sorted(one.value for one in totals) == sorted([7] * 30 + list(range(0, 1000, 100)))
         told = plans[1].explain()
@@ -173,10 +173,10 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
 @pytest.mark.real_server("it inspects the files of the server")
 async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         consumers = [await node.pipeline("totals", failover=True)(add_up).ready(WAIT_S) for node in (a, b)]
         totals = collect(hub, TOTALS)
-        hub.graph.publish(NUMBERS, 1)
+        hub.bridge.graph.publish(NUMBERS, 1)
         await until(
             lambda: totals and all(consumer.tasks()[0].counters.get("read") for consumer in consumers)
         )
@@ -185,10 +185,10 @@ async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh:
         shutil.rmtree(next(mesh.state_dir.rglob("jetstream")))
         await until(lambda: not any(consumer.running for consumer in consumers))
         mesh.restart_server()
-        hub.graph.publish(NUMBERS, 2)
+        hub.bridge.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) >= 2)
         await next(consumer for consumer in consumers if consumer.running).close()
-        hub.graph.publish(NUMBERS, 3)
+        hub.bridge.graph.publish(NUMBERS, 3)
         await until(lambda: len(totals) >= 3)
         assert [one.value for one in totals] == [1, 3, 6]
 
@@ -201,14 +201,14 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
 ) -> None:
     monkeypatch.setattr(failover_supervisor, "REPAIR_S", 0.1)
     async with mesh.node("hub") as hub:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         totals = collect(hub, TOTALS)
         for number, name in enumerate(("outdated", "newest"), 1):
             async with worker(mesh, name) as node:
                 consumer = await node.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
                 await eventually(partial(is_trimmed, consumer))
-                hub.graph.publish(NUMBERS, number)
-                await eventually(lambda: len(totals) == hub.graph.flow.published(NUMBERS))
+                hub.bridge.graph.publish(NUMBERS, number)
+                await eventually(lambda: len(totals) == hub.bridge.graph.flow.published(NUMBERS))
         assert not any(
             NUMBERS.address.encode() in one.read_bytes()
             for one in mesh.state_dir.glob("nodes/newest/durable.db*")
@@ -216,7 +216,7 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
         restart_server(mesh)
         async with worker(mesh, returns) as node:
             consumer = node.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
-            hub.graph.publish(NUMBERS, 3)
+            hub.bridge.graph.publish(NUMBERS, 3)
             await eventually(lambda: totals[-1].value == 6 and consumer.tasks()[0].counters.get("read") == 3)
             lost = "lost_commits" in consumer.tasks()[0].counters
         assert (values(totals), lost) == (
@@ -230,10 +230,10 @@ def is_trimmed(consumer: Consumer) -> bool:
 
 async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("operator") as operator:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         first = await a.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
         totals = collect(hub, TOTALS)
-        hub.graph.publish(NUMBERS, 1)
+        hub.bridge.graph.publish(NUMBERS, 1)
         await until(lambda: totals)
         trimmer = vars(vars(checkpoints_of(first))["_trimmer"])
         await until(lambda: trimmer["_marked"])
@@ -243,15 +243,15 @@ async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMes
         await first.close()
         async with worker(mesh, "b") as b:
             await b.pipeline("totals", failover=True)(add_up).ready(WAIT_S)
-            hub.graph.publish(NUMBERS, 2)
+            hub.bridge.graph.publish(NUMBERS, 2)
             await until(lambda: len(totals) >= 2)
         assert [one.value for one in totals] == [1, 3]
 
 
 async def test_an_input_that_keeps_only_its_latest_values_is_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        shared = hub.share(NUMBERS.with_options(retention=None, latest=True))
-        hub.graph.publish(NUMBERS, 1)
+        shared = hub.bridge.share(NUMBERS.with_options(retention=None, latest=True))
+        hub.bridge.graph.publish(NUMBERS, 1)
         await shared.reached("broker", timeout=WAIT_S)
         with pytest.raises(WiringError, match="needs every event"):
             await a.pipeline("totals", failover=True)(add_up).ready(WAIT_S)
@@ -263,9 +263,9 @@ async def test_a_trace_continues_through_a_pipeline(
 ) -> None:
     monkeypatch.setattr(TelemetrySettings, "from_environ", lambda environ: TelemetrySettings(on=True))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         totals = collect(hub, TOTALS)
-        cause = hub.graph.publish(NUMBERS, 1)
+        cause = hub.bridge.graph.publish(NUMBERS, 1)
         if queued:
             (await a.queue("totals", NUMBERS, results=TOTALS, lease=LEASE_S).consumer().areceive()).ack(1)
         else:
@@ -282,18 +282,18 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
 ) -> None:
     monkeypatch.setattr(failover_supervisor, "REPAIR_S", 0.1)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         first, second = [
             await member.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
             for member in (a, b)
         ]
         totals = collect(hub, TOTALS)
-        hub.graph.publish(NUMBERS, 1)
+        hub.bridge.graph.publish(NUMBERS, 1)
         await until(lambda: totals and second.tasks()[0].counters.get("read"))
         changelog = checkpoints_of(first).changelog
         assert await parts_of(a).store.routes.log.trim(vars(changelog)["_route"], changelog.snapshot_seq + 1)
         await first.close()
-        hub.graph.publish(NUMBERS, 2)
+        hub.bridge.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) == 3 and second.tasks()[0].counters.get("lost_commits"))
         assert [one.value for one in totals] == [1, 1, 3]
 
@@ -303,17 +303,17 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
         graph.pipe(NUMBERS).scan(lambda data, size: data + bytes(size), b"").map(len).into(TOTALS)
 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         consumer = a.pipeline("big", failover=True, state_bytes=1 << 20)(grow)
         totals = collect(hub, TOTALS)
-        hub.graph.publish_many(NUMBERS, [600_000, 2_400_000])
+        hub.bridge.graph.publish_many(NUMBERS, [600_000, 2_400_000])
         await until(lambda: consumer.state == "failed")
         with pytest.raises(TooLarge):
             await consumer.ready()
         for more in (1, 2):
             await consumer.close()
             consumer = a.pipeline("big", failover=True, lease=LEASE_S)(grow)
-            hub.graph.publish(NUMBERS, 1)
+            hub.bridge.graph.publish(NUMBERS, 1)
             await until(lambda count=more: len(totals) > count + 1)
         assert [one.value for one in totals] == [600_000, 3_000_000, 3_000_001, 3_000_002]
 
@@ -330,14 +330,14 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
             )
             for node in (a, b)
         ]
-        b.share(source)
+        b.bridge.share(source)
         totals = collect(b, TOTALS)
-        b.graph.publish_many(source, list(range(20)))
+        b.bridge.graph.publish_many(source, list(range(20)))
         await until(lambda: len(totals) == 20 and all(consumer.running for consumer in consumers))
         leader = await parts_of(b).voter_client.ask(GROUP_LEADER, GroupName("control"), WAIT_S)
         await voters[str(leader.leader)].__aexit__(None, None, None)
         await consumers[0].close()
-        b.graph.publish_many(source, list(range(20)))
+        b.bridge.graph.publish_many(source, list(range(20)))
         await until(lambda: len(totals) >= 40)
         assert sorted(one.value for one in totals[20:]) == list(range(0, 40, 2))
 
@@ -365,15 +365,17 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
 @pytest.mark.real_server("the server's own failures")
 async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         totals = collect(hub, TOTALS)
         async with worker(mesh, "a") as a:
             a.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
             for count in (1, 2):
-                hub.graph.publish(NUMBERS, count)
-                await eventually(lambda: totals and totals[-1].seq == hub.graph.flow.published(NUMBERS))
+                hub.bridge.graph.publish(NUMBERS, count)
+                await eventually(
+                    lambda: totals and totals[-1].seq == hub.bridge.graph.flow.published(NUMBERS)
+                )
         b.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
-        hub.graph.publish(NUMBERS, 3)
+        hub.bridge.graph.publish(NUMBERS, 3)
         await eventually(lambda: len(totals) == 3)
         assert values(await consume_all(mesh, TOTALS, name="early")) == [1, 3, 6]
         restart_server(mesh)
@@ -385,7 +387,7 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
         await operator.admin.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
         parts = parts_of(b)
         await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
-        hub.graph.publish(NUMBERS, 4)
+        hub.bridge.graph.publish(NUMBERS, 4)
         await eventually(lambda: len(totals) >= 4)
         assert values(totals) == [1, 3, 6, 10]
         assert values(await consume_all(mesh, TOTALS, name="early")) == [10]
@@ -396,16 +398,18 @@ async def test_a_silent_producer_shows_in_the_accounting_of_a_task_and_its_cause
 ) -> None:
     numbers = route("edge", "in", "numbers", schema=Schema.int(), retention="7d")
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, worker(mesh, "a") as a:
-        edge.share(numbers)
-        await a.read(numbers.with_options(retention=None)).ready(WAIT_S)
+        edge.bridge.share(numbers)
+        await a.bridge.read(numbers.with_options(retention=None)).ready(WAIT_S)
         consumer = a.pipeline("first", failover=True, lease=WAIT_S)(
             lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS)
         )
         totals = collect(hub, TOTALS)
         tag = parts_of(edge).me.identity.tag
         # The cause of the output is then only in the store.
-        edge.graph.publish_many(numbers, [1] + [0] * 20)
-        await until(lambda: totals and a.read(numbers.with_options(retention=None)).counters["delivered"])
+        edge.bridge.graph.publish_many(numbers, [1] + [0] * 20)
+        await until(
+            lambda: totals and a.bridge.read(numbers.with_options(retention=None)).counters["delivered"]
+        )
         await eventually(lambda: consumer.tasks()[0].counters.get("read") == 21)
         with monkeypatch.context() as outage:
             outage.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
@@ -425,7 +429,7 @@ async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
         return str((await command(mesh, "status", "--json")).document["problems"])
 
     async with mesh.node("hub") as hub:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         async with worker(mesh, "a") as a:
             await a.pipeline("line/totals", failover=True, lease=WAIT_S)(add_up).ready(WAIT_S)
             assert "line/totals" not in await problems()
@@ -440,7 +444,7 @@ async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
 
 async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         consumer = a.pipeline("copy", failover=True, lease=WAIT_S)(
             lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS)
         )
@@ -451,10 +455,10 @@ async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMes
 
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(NUMBERS)
+        hub.bridge.share(NUMBERS)
         a.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
         totals = collect(hub, TOTALS)
-        hub.graph.publish_many(NUMBERS, [1, 2])
+        hub.bridge.graph.publish_many(NUMBERS, [1, 2])
         await until(lambda: len(totals) == 2)
         async with mesh.node("operator") as operator:
             flow = await operator.diagnostics.audit_flow()
@@ -500,22 +504,22 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
         owning = await grant(mesh, operator, "a", Action.OWN, TOTALS)
         async with mesh.node("a") as a:
-            hub.share(NUMBERS)
+            hub.bridge.share(NUMBERS)
             first, second = [
                 await member.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
                 for member in (a, b)
             ]
             monkeypatch.setattr(parts_of(a).store.routes.committer.store, "write", full)
             totals = collect(hub, TOTALS)
-            hub.graph.publish(NUMBERS, 1)
+            hub.bridge.graph.publish(NUMBERS, 1)
             await eventually(
                 lambda: totals and "disk is full" in str(parts_of(a).diagnostics.problems.lines())
             )
             await operator.admin.query(
                 GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S
             )
-            hub.graph.publish(NUMBERS, 2)
+            hub.bridge.graph.publish(NUMBERS, 2)
             await eventually(lambda: second.running and not first.running)
-            hub.graph.publish(NUMBERS, 3)
+            hub.bridge.graph.publish(NUMBERS, 3)
             await eventually(lambda: totals[-1].value == 6)
             assert values(totals) == [1, 3, 6]

@@ -131,12 +131,14 @@ async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> 
     def declare(node: Any, **options: int) -> object:
         return node.pipeline("sums", by=field("user"), partitions=3, **options)(build)
 
-    await plant.source.share(clicks).ready()
+    await plant.source.bridge.share(clicks).ready()
     await plant.workers(lambda node: declare(node, state_bytes=2**20))
-    plant.source.graph.publish_many(clicks, [{"user": "bot", "page": "x" * 20_000}] * 200)
+    plant.source.bridge.graph.publish_many(clicks, [{"user": "bot", "page": "x" * 20_000}] * 200)
     await plant.mesh.advance(10)
     of_the_bot = len(plant.results)
-    plant.source.graph.publish_many(clicks, [{"user": str(number), "page": ""} for number in range(12)])
+    plant.source.bridge.graph.publish_many(
+        clicks, [{"user": str(number), "page": ""} for number in range(12)]
+    )
     await plant.mesh.advance(10)
     assert plant.results[of_the_bot:].count(1) >= 4
     problems = " ".join((await plant.mesh.status()).problems)

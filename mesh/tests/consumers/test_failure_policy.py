@@ -77,9 +77,9 @@ class Job:
     async def publish(self, values: Iterable[int], keys: str = "k") -> None:
         """Store one batch. Each value is also its time in seconds."""
         values = list(values)
-        bridge = self._feed.share(NUMBERS)
+        bridge = self._feed.bridge.share(NUMBERS)
         times = [BEGIN_NS + value * 10**9 for value in values]
-        self._feed.graph.publish_many(
+        self._feed.bridge.graph.publish_many(
             NUMBERS, values, times=times, keys=(list(keys) * len(values))[: len(values)]
         )
         await bridge.reached("broker")

@@ -19,12 +19,12 @@ async def test_a_payload_passes_a_pipeline(simulated_mesh: SimulatedMesh, option
     raw, slow = (mf.route(f"plant/camera/{name}", bytes, **options) for name in ("raw", "slow"))
     plant = await Plant.start(simulated_mesh)
     _, panel = await plant.workers(
-        lambda node: node.pipe(raw).throttle("1s").into(slow), lambda node: node.read(slow)
+        lambda node: node.pipe(raw).throttle("1s").into(slow), lambda node: node.bridge.read(slow)
     )
-    await plant.source.share(raw).ready()
+    await plant.source.bridge.share(raw).ready()
     await plant.mesh.advance(2)
     unopened = [b"pixels"]
-    plant.source.graph.payloads.publish(raw, LazyPayloadSource(unopened.pop))
-    await plant.mesh.until(lambda: panel.graph.latest(slow))
+    plant.source.bridge.graph.payloads.publish(raw, LazyPayloadSource(unopened.pop))
+    await plant.mesh.until(lambda: panel.bridge.graph.latest(slow))
     assert unopened
-    assert (await panel.graph.payloads.aopen(slow)).value == b"pixels"
+    assert (await panel.bridge.graph.payloads.aopen(slow)).value == b"pixels"

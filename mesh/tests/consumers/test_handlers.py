@@ -33,8 +33,10 @@ def mesh(simulated_mesh: SimulatedMesh) -> SimulatedMesh:
 
 
 async def stored(edge: Node, numbers: range, keys: int = 0) -> Publisher:
-    shared = edge.share(COUNTS)
-    edge.graph.publish_many(COUNTS, list(numbers), keys=[str(n % keys) for n in numbers] if keys else None)
+    shared = edge.bridge.share(COUNTS)
+    edge.bridge.graph.publish_many(
+        COUNTS, list(numbers), keys=[str(n % keys) for n in numbers] if keys else None
+    )
     await shared.reached("broker")
     return shared
 
@@ -167,17 +169,17 @@ async def test_an_event_that_ends_the_process_becomes_a_dead_letter(mesh: Simula
 async def test_on_a_live_route_a_failure_is_counted_and_not_repeated(mesh: SimulatedMesh) -> None:
     mesh.allow_failures("ZeroDivisionError")
     edge, office = await mesh.start("edge", "office")
-    await edge.share(LIVE_COUNTS).ready()
+    await edge.bridge.share(LIVE_COUNTS).ready()
     results: list[float] = []
     handler: Handler[int, Any] = office.on(LIVE_COUNTS, name="divide")(
         lambda number: results.append(6 / number)
     )
     await handler.ready()
-    edge.graph.publish_many(COUNTS, [1, 0, 2])
+    edge.bridge.graph.publish_many(COUNTS, [1, 0, 2])
     await mesh.advance(10)
     assert results == [6, 3]
     assert (handler.counters["failed"], handler.counters["discarded"]) == (1, 1)
-    assert office.graph.failures()[0] == 1
+    assert office.bridge.graph.failures()[0] == 1
 
 
 async def test_handlers_of_one_route_have_their_own_offsets_and_get_the_events_of_their_node(
@@ -241,8 +243,8 @@ async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_aft
     saved: list[int] = []
     handler = office.on(COUNTS, name="save")(saved.append)
     edge = await mesh.restart("edge")
-    shared = edge.share(NEWER)
-    edge.graph.publish_many(NEWER, ["a", "b"])
+    shared = edge.bridge.share(NEWER)
+    edge.bridge.graph.publish_many(NEWER, ["a", "b"])
     await shared.reached("broker")
     await mesh.advance(30)
     assert "waits for a program with a newer version" in await problems(mesh)
@@ -262,7 +264,7 @@ async def test_a_handler_and_a_reader_of_one_route_can_start_before_its_producer
     edge, office = await mesh.start("edge", "office")
     saved: list[int] = []
     office.on(COUNTS, name="save")(saved.append)
-    office.read(COUNTS)
+    office.bridge.read(COUNTS)
     await mesh.advance(100)
     await stored(edge, range(3))
     await mesh.advance(10)
@@ -278,11 +280,11 @@ async def test_what_a_handler_has_published_is_not_lost_behind_a_full_outbox(
     notices = route("office", "sms", "notices", schema=Schema.bytes(), retention="7d")
 
     async def office(node: Node, stop: asyncio.Event) -> None:
-        node.share(notices, outbox_bytes=1 << 20)
+        node.bridge.share(notices, outbox_bytes=1 << 20)
 
         @node.on(COUNTS)
         async def notify(number: int) -> None:
-            node.graph.publish(notices, bytes([number]) * 200_000)
+            node.bridge.graph.publish(notices, bytes([number]) * 200_000)
 
     edge, sms, _ = await mesh.start("edge", "sms", ("office", office))
     await mesh.command("store quota office 1MB")
@@ -303,12 +305,12 @@ async def test_a_producer_that_stops_with_a_full_outbox_loses_nothing(mesh: Simu
     photos = route("edge", "door", "photos", schema=Schema.bytes(), retention="7d")
     edge, office = await mesh.start("edge", "office")
     await mesh.command("store quota edge 1MB")
-    await edge.share(photos, outbox_bytes=1 << 20).ready()
+    await edge.bridge.share(photos, outbox_bytes=1 << 20).ready()
     for number in range(16):
-        edge.graph.publish(photos, bytes([number]) * 200_000)
+        edge.bridge.graph.publish(photos, bytes([number]) * 200_000)
         await mesh.advance(0.3)
     edge = await mesh.restart("edge")
-    edge.share(photos, outbox_bytes=1 << 20)
+    edge.bridge.share(photos, outbox_bytes=1 << 20)
     await mesh.command("store quota edge shared")
     seen: list[int] = []
     office.on(photos, name="look")(lambda photo: seen.append(photo[0]))

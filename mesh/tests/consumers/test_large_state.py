@@ -41,8 +41,8 @@ async def filled(mesh: SimulatedMesh, total: Callable[..., Any], **options: Any)
         total(graph.pipe(NUMBERS)).filter(value > 0).into(RESULTS)
 
     plant = await Plant.start(mesh)
-    await plant.source.share(NUMBERS).ready()
-    plant.source.graph.publish_many(NUMBERS, [0] * KEYS, keys=[f"meter {n}" for n in range(KEYS)])
+    await plant.source.bridge.share(NUMBERS).ready()
+    plant.source.bridge.graph.publish_many(NUMBERS, [0] * KEYS, keys=[f"meter {n}" for n in range(KEYS)])
     await plant.workers(failover_pipeline(build, **options), failover_pipeline(build, **options))
     await mesh.advance(15)
     return plant
@@ -51,7 +51,7 @@ async def filled(mesh: SimulatedMesh, total: Callable[..., Any], **options: Any)
 async def add_one_at_a_time(plant: Plant, times: int) -> None:
     for _ in range(times):
         before = len(plant.results)
-        plant.source.graph.publish(NUMBERS, 1, key="meter 7")
+        plant.source.bridge.graph.publish(NUMBERS, 1, key="meter 7")
         await plant.mesh.until(lambda: len(plant.results) > before, within=30)  # noqa: B023 - it is called at once
 
 
@@ -87,7 +87,7 @@ async def test_increments_never_make_a_state_too_large(simulated_mesh: Simulated
     keys = [f"{number:0200}" for number in range(3000)]
     plant = await filled(simulated_mesh, lambda source: source.scan(sum_()), state_bytes=1 << 20)
     for turn in range(12):
-        plant.source.graph.publish_many(NUMBERS, [0] * 1500, keys=keys[turn % 2 :: 2])
+        plant.source.bridge.graph.publish_many(NUMBERS, [0] * 1500, keys=keys[turn % 2 :: 2])
         await add_one_at_a_time(plant, 1)
     assert plant.results == list(range(1, 13))
     await plant.is_well()
@@ -105,5 +105,5 @@ async def test_a_state_that_takes_longer_to_restore_than_the_lease_lasts_is_take
     plant = await filled(simulated_mesh, lambda source: source.scan(sum_()))
     monkeypatch.setattr(StateChanges, "restore", slowly)
     plant.mesh.kill("w1")
-    plant.source.graph.publish(NUMBERS, 1, key="meter 7")
+    plant.source.bridge.graph.publish(NUMBERS, 1, key="meter 7")
     await plant.mesh.until(lambda: plant.results == [1], within=120)

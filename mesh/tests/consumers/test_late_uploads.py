@@ -153,10 +153,10 @@ async def test_a_device_that_has_stopped_does_not_make_a_replay_keep_the_windows
     start_ns = time.time_ns() // MINUTE * MINUTE - 2400 * MINUTE
     active, removed = await mesh.start("gateway-1", "gateway-2")
     await removed.publish(energy, 0.0, key=removed.name, time=start_ns, until="broker")
-    await active.share(energy).ready()
+    await active.bridge.share(energy).ready()
     for first in range(0, 2000, 100):
         times = [start_ns + minute * MINUTE for minute in range(first, first + 100) for _ in range(10)]
-        active.graph.publish_many(
+        active.bridge.graph.publish_many(
             energy, [1.0] * 1000, times=times, keys=[f"meter-{n % 10}" for n in range(1000)]
         )
         await mesh.advance(0.2)

@@ -79,7 +79,7 @@ BUILDS: dict[str, Build] = {
 def declare(node: mf.Node, kind: str, *, failover: bool = False) -> None:
     async def takes_events(event: mf.Event[bytes]) -> None:
         if "motion" in event.labels:
-            await node.publish(SEEN, (await node.graph.payloads.aopen(event)).value.decode())
+            await node.publish(SEEN, (await node.bridge.graph.payloads.aopen(event)).value.decode())
 
     async def takes_values(pixels: bytes) -> None:
         await node.publish(SEEN, pixels.decode())
@@ -93,8 +93,8 @@ def declare(node: mf.Node, kind: str, *, failover: bool = False) -> None:
 
 
 async def camera(node: mf.Node, stop: asyncio.Event) -> None:
-    node.graph.payloads.configure(FRAMES, PayloadPolicy(store_bytes=1 << 20))
-    node.share(FRAMES.of(node.name))
+    node.bridge.graph.payloads.configure(FRAMES, PayloadPolicy(store_bytes=1 << 20))
+    node.bridge.share(FRAMES.of(node.name))
 
 
 class Site:
@@ -109,8 +109,8 @@ class Site:
         site = cls(mesh)
         await mesh.apply(RULES)
         *_, panel = await mesh.start(("gate", camera), ("yard", camera), "panel")
-        panel.graph.observe(SEEN, site.results.append)
-        panel.read(SEEN, since="first")
+        panel.bridge.graph.observe(SEEN, site.results.append)
+        panel.bridge.read(SEEN, since="first")
         return site
 
     def node(self, name: str) -> mf.Node:
@@ -122,7 +122,7 @@ class Site:
         """Publish frames. Those in capitals have motion."""
         node = self.node(name)
         events = [
-            node.graph.payloads.publish_value(
+            node.bridge.graph.payloads.publish_value(
                 FRAMES.of(name),
                 frame.encode(),
                 key=frame,
@@ -131,7 +131,7 @@ class Site:
             )
             for frame in frames
         ]
-        await node.share(FRAMES.of(name)).reached("broker")
+        await node.bridge.share(FRAMES.of(name)).reached("broker")
         return events
 
     async def start_office(self, kind: str, *, failover: bool = False) -> None:
@@ -164,7 +164,7 @@ async def test_a_pipeline_fetches_only_the_chosen_payloads_and_equals_its_replay
     await site.start_office(kind, failover=failover)
     await site.film("gate", "a", "B", "C", "d", "e", "F")
     await site.sees("B", "C", "F")
-    assert sum(demand.fetches for demand in site.node("gate").graph.payloads.demand()) == 3
+    assert sum(demand.fetches for demand in site.node("gate").bridge.graph.payloads.demand()) == 3
     assert not (await simulated_mesh.status()).problems
     history: History[bytes] = await site.node("panel").history(FRAMES)
     replayed = await asyncio.to_thread(history.through, BUILDS[kind])
@@ -179,9 +179,9 @@ async def test_a_timer_fetches_the_payload_that_it_releases(simulated_mesh: Simu
     await simulated_mesh.start(office)
     gate = site.node("gate")
     for pixels in (b"first", b"last"):
-        gate.graph.payloads.publish_value(FRAMES.of("gate"), pixels)
+        gate.bridge.graph.payloads.publish_value(FRAMES.of("gate"), pixels)
     await site.sees("last", within=60)
-    assert sum(demand.fetches for demand in gate.graph.payloads.demand()) == 1
+    assert sum(demand.fetches for demand in gate.bridge.graph.payloads.demand()) == 1
 
 
 @pytest.mark.soak_variants
@@ -230,7 +230,7 @@ async def test_payloads_that_are_gone_do_not_stop_a_consumer_or_fill_its_dead_le
     simulated_mesh.allow_failures("no longer available")
     site = await Site.start(simulated_mesh)
     for event in await site.film("gate", *"ABCDEF"):
-        site.node("gate").graph.payloads.evict(event)
+        site.node("gate").bridge.graph.payloads.evict(event)
     await site.film("gate", "G")
     await site.start_office(kind)
     await site.sees("G", within=5)

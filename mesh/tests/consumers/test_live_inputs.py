@@ -38,9 +38,9 @@ async def test_a_busy_live_input_does_not_starve_the_durable_one(
 
     await worker.pipeline("both", **options)(build).ready()
     await simulated_mesh.advance(2)
-    await plant.source.share(TICKS).ready()
+    await plant.source.bridge.share(TICKS).ready()
     for tick in range(60):
-        plant.source.graph.publish(TICKS, tick)
+        plant.source.bridge.graph.publish(TICKS, tick)
         await asyncio.sleep(0.15)
         if tick == 10:
             await plant.store([1, 2])

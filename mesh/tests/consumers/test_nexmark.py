@@ -103,17 +103,17 @@ async def test_as_a_failover_pipeline_under_kills(
     plant = await Plant.start(mesh)
     events: dict[int, list[Event[Any]]] = {query.number: [] for query in QUERIES}
     for query in QUERIES:
-        plant.source.graph.observe(query.output, events[query.number].append)
-        plant.source.read(query.output, since="first")
+        plant.source.bridge.graph.observe(query.output, events[query.number].append)
+        plant.source.bridge.read(query.output, since="first")
     for source in INPUTS.values():
-        await plant.source.share(source).ready()
+        await plant.source.bridge.share(source).ready()
     await plant.workers(*[partial(declare_all, partitions)] * 2)
 
     share = len(records) // (kills + 1) + 1
     for round_ in range(kills + 1):
         before = {number: len(results) for number, results in events.items()}
         for kind in dice.sample(list(INPUTS), len(INPUTS)):
-            publish(plant.source.graph, kind, records[round_ * share :][:share])
+            publish(plant.source.bridge.graph, kind, records[round_ * share :][:share])
         if round_ < kills:
             # By then the tasks have a state, and some are in the middle of their input.
             await mesh.until(partial(lambda known: len(events[5]) > known, before[5]), 120)

@@ -59,9 +59,9 @@ async def test_a_pipeline_that_begins_at_the_last_event_gets_all_after_it_is_rea
     simulated_mesh: SimulatedMesh,
 ) -> None:
     feed, worker = await simulated_mesh.start("feed", "worker")
-    await feed.share(NUMBERS).ready()
+    await feed.bridge.share(NUMBERS).ready()
     consumer = await declare(worker, since="last").ready()
-    feed.graph.publish_many(NUMBERS, [100, 20, 3])
+    feed.bridge.graph.publish_many(NUMBERS, [100, 20, 3])
     await simulated_mesh.advance(3)
     assert consumer.counters["read"] == 3
 

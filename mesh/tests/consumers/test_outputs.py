@@ -42,7 +42,7 @@ async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
             await asyncio.sleep(0.5)
 
     feed, worker = await simulated_mesh.start("feed", ("worker", measuring))
-    slow = await worker.share(SLOW).ready()
+    slow = await worker.bridge.share(SLOW).ready()
 
     async def copy(number: int) -> None:
         await asyncio.sleep(1)
@@ -55,26 +55,26 @@ async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
     else:
         worker.pipe(NUMBERS).map(abs).into(LAST)
     await simulated_mesh.advance(3)
-    worker.graph.publish(SLOW, 1)
+    worker.bridge.graph.publish(SLOW, 1)
     await feed.publish(NUMBERS, 1, until="processed")
     await simulated_mesh.advance(3)
     assert slow.counters["pending"] == slow.counters["offered"] > 10
 
 
 @pytest.mark.soak_variants
-@pytest.mark.parametrize("way", ["node", "node.graph", "thread"])
+@pytest.mark.parametrize("way", ["node", "node.bridge.graph", "thread"])
 async def test_a_checkpoint_waits_for_what_its_handler_has_published(
     simulated_mesh: SimulatedMesh, way: str
 ) -> None:
     feed, worker = await simulated_mesh.start("feed", "worker")
-    await worker.share(SLOW).ready()
+    await worker.bridge.share(SLOW).ready()
 
     @worker.on(NUMBERS)
     def copy(number: int) -> None:
         if way == "node":
             worker.publish(SLOW, number)
-        elif way == "node.graph":
-            worker.graph.publish(SLOW, number)
+        elif way == "node.bridge.graph":
+            worker.bridge.graph.publish(SLOW, number)
         else:
             thread = threading.Thread(target=worker.publish, args=(SLOW, number))
             thread.start()
@@ -98,8 +98,8 @@ async def test_a_crash_loses_no_latest_value_with_a_linger(simulated_mesh: Simul
     await simulated_mesh.advance(5)
     simulated_mesh.kill("worker")
     await simulated_mesh.restart("worker")
-    feed.read(last)
-    assert (await simulated_mesh.until(lambda: feed.graph.latest(last))).value == 7
+    feed.bridge.read(last)
+    assert (await simulated_mesh.until(lambda: feed.bridge.graph.latest(last))).value == 7
 
 
 async def test_the_results_of_a_consumer_that_is_closed_offline_are_sent(

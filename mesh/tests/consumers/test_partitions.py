@@ -253,7 +253,7 @@ async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> N
     with pytest.raises(TransportTimeout):
         await plant.source.publish(NUMBERS, 2, until="processed", timeout=25)
     broken.clear()
-    await plant.source.share(NUMBERS).reached("processed", timeout=5)
+    await plant.source.bridge.share(NUMBERS).reached("processed", timeout=5)
 
 
 @pytest.mark.soak_variants
@@ -374,10 +374,10 @@ async def test_the_windows_of_a_partition_close_by_the_events_of_another(
         graph.pipe(positive).window(width="1s", aggregate=sum_()).into(RESULTS)
 
     await plant.workers(lambda node: node.pipeline("sums", partitions=3)(sums))
-    bridge = await plant.source.share(NUMBERS).ready()
-    plant.source.graph.publish_many(NUMBERS, range(1, 9), times=[5] * 8, keys=list("abcdefgh"))
+    bridge = await plant.source.bridge.share(NUMBERS).ready()
+    plant.source.bridge.graph.publish_many(NUMBERS, range(1, 9), times=[5] * 8, keys=list("abcdefgh"))
     await bridge.reached("broker")
-    plant.source.graph.publish(NUMBERS, 100, time=2 * 10**9, key="a")
+    plant.source.bridge.graph.publish(NUMBERS, 100, time=2 * 10**9, key="a")
     if is_killed:
         await plant.mesh.until(lambda: plant.results)
         plant.mesh.kill("w1")

@@ -75,7 +75,7 @@ async def test_consumers_get_final_results_and_skip_the_others_without_lag_or_lo
     await store(depot, TOTALS, 1, 10)
     for consumer in consumers:
         await consumer.ready()
-    await depot.share(LIVE).ready()
+    await depot.bridge.share(LIVE).ready()
     await mesh.advance(2)
     for minute, value, final in ((1, 10, False), (1, 11, True), (2, 20, False)):
         await depot.publish(LIVE, value, **update(minute, final=final))

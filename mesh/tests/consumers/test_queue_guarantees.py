@@ -38,8 +38,8 @@ async def start(mesh: SimulatedMesh, *names: str) -> list[Node]:
 
 
 async def store(node: Node, jobs: Route[Any], values: Any, **envelope: Any) -> list[Event[Any]]:
-    shared = await node.share(jobs).ready()
-    events = [node.graph.publish(jobs, value, **envelope) for value in values]
+    shared = await node.bridge.share(jobs).ready()
+    events = [node.bridge.graph.publish(jobs, value, **envelope) for value in values]
     await shared.reached("broker")
     return events
 

@@ -38,8 +38,8 @@ async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> No
     rules: dict[str, Any] = {"capacity": 4, "job_lease": 600.0}
     mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.consumers.squares.>"))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        hub.share(JOBS)
-        hub.graph.publish_many(JOBS, list(range(20)))
+        hub.bridge.share(JOBS)
+        hub.bridge.graph.publish_many(JOBS, list(range(20)))
         first = a.queue("squares", JOBS, **rules, results=DONE, lease=LEASE_S)
         async with hub.queue("squares", JOBS, results=DONE, host=False).consumer() as consumer:
             slow = await consumer.areceive()
@@ -61,9 +61,9 @@ async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> No
 @pytest.mark.real_server("one test of this feature uses a real server")
 async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        shared = hub.share(JOBS)
+        shared = hub.bridge.share(JOBS)
         for number, qos in enumerate((0, 5)):
-            hub.graph.publish(JOBS, number, qos=qos)
+            hub.bridge.graph.publish(JOBS, number, qos=qos)
         await shared.reached("broker", WAIT_S)
         rules: dict[str, Any] = {
             "capacity": 8,
@@ -86,8 +86,8 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
 
 async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(JOBS)
-        event = hub.graph.publish(JOBS, 1)
+        hub.bridge.share(JOBS)
+        event = hub.bridge.graph.publish(JOBS, 1)
         rules: dict[str, Any] = {"capacity": 8, "retry": Retry(1, backoff=0)}
         queue = a.queue(
             "orders", JOBS, **rules, dead_letter_route=DEAD_LETTERS, groups=["print", "bill"], lease=LEASE_S
@@ -110,8 +110,8 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
 
 async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(JOBS)
-        hub.graph.publish(JOBS, 1)
+        hub.bridge.share(JOBS)
+        hub.bridge.graph.publish(JOBS, 1)
         queue = a.queue("slow", JOBS, retry=Retry(999, backoff=0), results=DONE)
         consumer = queue.consumer(job_timeout=0.2)
         late = await consumer.areceive()
@@ -148,10 +148,10 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
 async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> None:
     scans = route("hub", "in", "scans", schema=Schema.bytes(), retention="7d")
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(scans)
-        hub.graph.payloads.publish(scans, LazyPayloadSource(lambda: bytes(1_000_000)))
+        hub.bridge.share(scans)
+        hub.bridge.graph.payloads.publish(scans, LazyPayloadSource(lambda: bytes(1_000_000)))
         job = await a.queue("scans", scans).consumer().areceive()
-        assert (await a.graph.payloads.aopen(job.event)).data == bytes(1_000_000)
+        assert (await a.bridge.graph.payloads.aopen(job.event)).data == bytes(1_000_000)
 
 
 async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -> None:
@@ -165,8 +165,8 @@ async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -
         mesh.node("link-late") as late,
         mesh.node("outsider", granted=False) as blind,
     ):
-        hub.share(JOBS)
-        hub.graph.publish(JOBS, 1)
+        hub.bridge.share(JOBS)
+        hub.bridge.graph.publish(JOBS, 1)
         job = await a.queue("jobs", JOBS, lease=LEASE_S).consumer().areceive()
         await job.nack(retryable=False, reason="secret")
         for node, reason in ((hub, "consumers, attempt 1: secret"), (late, "")):

@@ -91,7 +91,7 @@ async def test_the_bounds_reach_other_nodes_later_pipelines_dead_letters_and_exp
     mesh = simulated_mesh
     depot, office = await mesh.start("depot", "office")
     live: list[mf.Event[float]] = []
-    depot.graph.observe(LIVE, live.append)
+    depot.bridge.graph.observe(LIVE, live.append)
     await hourly(depot.pipe(READINGS)).into(HOURS, name="hours").ready()
     await depot.pipe(HOURS).filter(mf.value > 0).into(HIGH, name="high").ready()
     await depot.pipe(HOURS).into(LIVE, name="live").ready()

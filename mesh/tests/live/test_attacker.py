@@ -268,8 +268,8 @@ async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: Local
     seed = random.randrange(2**32)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         for r in (SECRET, OTHER):
-            await edge.share(r).ready(WAIT_S)
-            await hub.read(r).ready(WAIT_S)
+            await edge.bridge.share(r).ready(WAIT_S)
+            await hub.bridge.read(r).ready(WAIT_S)
         attacker = Attacker(mesh, hub, edge, seed)
         await attacker.transport.connect()
         await attacker.transport.subscribe(">", attacker.hear)
@@ -309,14 +309,14 @@ async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: Local
 async def honest(edge: Node, count: int) -> int:
     """Publish on both routes."""
     for number in range(count):
-        edge.graph.publish(SECRET, f"{CANARY} {number}")
-        edge.graph.publish(OTHER, f"{CANARY} {number}")
+        edge.bridge.graph.publish(SECRET, f"{CANARY} {number}")
+        edge.bridge.graph.publish(OTHER, f"{CANARY} {number}")
     return 2 * count
 
 
 def delivered(hub: Node) -> int:
     """Events that arrived."""
-    return sum(int(hub.read(r).counters["delivered"]) for r in (SECRET, OTHER))
+    return sum(int(hub.bridge.read(r).counters["delivered"]) for r in (SECRET, OTHER))
 
 
 def refused(*nodes: Node) -> int:

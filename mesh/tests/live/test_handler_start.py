@@ -23,7 +23,7 @@ async def test_a_handler_gets_what_was_sent_while_it_subscribed_and_observers_ge
     shop, mailer = await mesh.start("shop", "mailer")
     await shop.publish(USERS, 1, key="1")
     await mesh.advance("2s")
-    mailer.graph.observe(USERS, lambda event: observed.append(event.value))
+    mailer.bridge.graph.observe(USERS, lambda event: observed.append(event.value))
     with mesh.delay("mailer", "100ms"):
         mailer.on(USERS, name="first")(lambda user: handled.append(user))
         await shop.publish(USERS, 2, key="2")

@@ -33,8 +33,8 @@ OTHER = route("edge", "vault", "other", schema=Schema.str())
 async def start(hub: Node, edge: Node) -> None:
     """Share and read both routes."""
     for r in (SECRET, OTHER):
-        await edge.share(r).ready(WAIT_S)
-        await hub.read(r).ready(WAIT_S)
+        await edge.bridge.share(r).ready(WAIT_S)
+        await hub.bridge.read(r).ready(WAIT_S)
 
 
 async def test_a_client_with_wide_permissions_reads_only_ciphertext_and_its_frames_are_refused(
@@ -49,8 +49,8 @@ async def test_a_client_with_wide_permissions_reads_only_ciphertext_and_its_fram
         await hostile.connect()
         try:
             await hostile.subscribe("mf.>", seen.append)
-            edge.graph.publish(SECRET, CANARY, correlation=CANARY)
-            await until(lambda: hub.graph.latest(SECRET) is not None)
+            edge.bridge.graph.publish(SECRET, CANARY, correlation=CANARY)
+            await until(lambda: hub.bridge.graph.latest(SECRET) is not None)
             await until(lambda: any(message.subject.endswith(SECRET.address) for message in seen))
             frames = [message for message in seen if message.subject.endswith(SECRET.address)]
             assert frames, "the tap saw no frame, so it proves nothing"
@@ -65,12 +65,15 @@ async def test_a_client_with_wide_permissions_reads_only_ciphertext_and_its_fram
             await until(
                 lambda: sum(parts_of(hub).diagnostics.refusals.rejected.values()) >= sum(before.values()) + 3
             )
-            edge.graph.publish(SECRET, "still flowing")
+            edge.bridge.graph.publish(SECRET, "still flowing")
             await until(
-                lambda: (latest := hub.graph.latest(SECRET)) is not None and latest.value == "still flowing"
+                lambda: (
+                    (latest := hub.bridge.graph.latest(SECRET)) is not None
+                    and latest.value == "still flowing"
+                )
             )
-            assert hub.graph.latest(OTHER) is None, f"seed {seed}"
-            counters = hub.read(SECRET).counters
+            assert hub.bridge.graph.latest(OTHER) is None, f"seed {seed}"
+            counters = hub.bridge.read(SECRET).counters
             assert counters["delivered"] == 2, f"seed {seed}"
         finally:
             await hostile.close()
@@ -121,8 +124,8 @@ async def test_a_plain_client_with_the_outsiders_credentials_cannot_subscribe_to
             for wanted in (subject, "mf.>", ">"):
                 await client.subscribe(wanted, cb=keep)
             await client.flush()
-            edge.graph.publish(SECRET, CANARY)
-            await until(lambda: hub.graph.latest(SECRET) is not None)
+            edge.bridge.graph.publish(SECRET, CANARY)
+            await until(lambda: hub.bridge.graph.latest(SECRET) is not None)
             await until(lambda: len(errors) >= (2 if heard else 3))
             assert all("permissions violation" in str(error).lower() for error in errors), errors
             assert any(subject in str(error).lower() for error in errors) is not heard
@@ -130,7 +133,7 @@ async def test_a_plain_client_with_the_outsiders_credentials_cannot_subscribe_to
             # so what may be heard is published again.
             async with asyncio.timeout(WAIT_S):
                 while heard and not came.is_set():
-                    edge.graph.publish(SECRET, CANARY)
+                    edge.bridge.graph.publish(SECRET, CANARY)
                     with contextlib.suppress(TimeoutError):
                         await asyncio.wait_for(came.wait(), 0.5)
             assert bool(seen) is heard

@@ -56,9 +56,9 @@ class Victim:
         await self.hostile.barrier()
         self._said += 1
         text = f"honest {self._said}"
-        self.edge.graph.publish(SECRET, text)
+        self.edge.bridge.graph.publish(SECRET, text)
         async with asyncio.timeout(WAIT_S):
-            while (latest := self.hub.graph.latest(SECRET)) is None or latest.value != text:  # noqa: ASYNC110
+            while (latest := self.hub.bridge.graph.latest(SECRET)) is None or latest.value != text:  # noqa: ASYNC110
                 await asyncio.sleep(0)
 
     async def counts(self, evils: Iterable[bytes], reason: str = "header") -> None:
@@ -66,7 +66,7 @@ class Victim:
         given = list(evils)
         assert len(given) >= VARIANTS
         before = dict(parts_of(self.hub).diagnostics.refusals.rejected)
-        delivered = self.hub.read(SECRET).counters["delivered"]
+        delivered = self.hub.bridge.read(SECRET).counters["delivered"]
         for evil in given:
             await self.write(evil)
         await self.hostile.barrier()
@@ -79,8 +79,8 @@ class Victim:
         assert after.pop(reason) == wanted, f"seed {self.seed}"
         before.pop(reason, None)
         assert after == before, f"another counter moved, seed {self.seed}"
-        assert self.hub.read(SECRET).counters["delivered"] == delivered + 1
-        assert self.hub.read(SECRET).counters["dropped"] == {}
+        assert self.hub.bridge.read(SECRET).counters["delivered"] == delivered + 1
+        assert self.hub.bridge.read(SECRET).counters["dropped"] == {}
 
     def spoiled(self) -> bytes:
         """Bytes that are no UTF-8, and end no token or line."""
@@ -92,8 +92,8 @@ class Victim:
 async def victim(mesh: LocalMesh) -> AsyncIterator[Victim]:
     """A running one."""
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(SECRET).ready(WAIT_S)
-        await hub.read(SECRET).ready(WAIT_S)
+        await edge.bridge.share(SECRET).ready(WAIT_S)
+        await hub.bridge.read(SECRET).ready(WAIT_S)
         hostile = wide_open(mesh)
         await hostile.connect()
         try:
@@ -154,14 +154,14 @@ async def test_headers_too_large_are_refused_here_and_end_no_reader(mesh: LocalM
         assert here.hostile.counters().get("sent", 0) == before
         block = b"NATS/1.0\r\nMf-Key: " + b"v" * 70_000 + b"\r\n\r\n"
         with_it = b"HPUB %s %d %d\r\n%sx\r\n" % (here.subject, len(block), len(block) + 1, block)
-        delivered = here.hub.read(SECRET).counters["delivered"]
+        delivered = here.hub.bridge.read(SECRET).counters["delivered"]
         # Past our own check: the server refuses it, or hands it on and the frame in it is none.
         await here.write(with_it)
-        here.edge.graph.publish(SECRET, "after it")
+        here.edge.bridge.graph.publish(SECRET, "after it")
         async with asyncio.timeout(WAIT_S):
-            while here.hub.read(SECRET).counters["delivered"] <= delivered:  # noqa: ASYNC110
+            while here.hub.bridge.read(SECRET).counters["delivered"] <= delivered:  # noqa: ASYNC110
                 await asyncio.sleep(0)
-        assert here.hub.read(SECRET).counters["delivered"] == delivered + 1
+        assert here.hub.bridge.read(SECRET).counters["delivered"] == delivered + 1
 
 
 @pytest.mark.covers("HW7")

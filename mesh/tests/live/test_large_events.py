@@ -22,15 +22,15 @@ async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: Lo
     seed = random.randrange(2**32)
     values = [b"before", random.Random(seed).randbytes(5 * 1024 * 1024), b"after"]
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(IMAGE).ready(WAIT_S)
-        await hub.read(IMAGE).ready(WAIT_S)
+        await edge.bridge.share(IMAGE).ready(WAIT_S)
+        await hub.bridge.read(IMAGE).ready(WAIT_S)
         got: list[bytes] = []
-        hub.graph.observe(IMAGE, lambda event: got.append(event.value))
+        hub.bridge.graph.observe(IMAGE, lambda event: got.append(event.value))
         heard: list[Message] = []
         subject = parts_of(hub).connection.subjects.route_any_site("d", IMAGE.addr)
         await parts_of(hub).connection.transport.subscribe(subject, heard.append)
         for value in values:
-            edge.graph.publish(IMAGE, value)
+            edge.bridge.graph.publish(IMAGE, value)
         await until(lambda: len(got) == 3)
         assert got == values, f"seed {seed}"
         assert lost(hub, IMAGE) == {}
@@ -49,12 +49,12 @@ async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: Lo
 @pytest.mark.real_server("the server's own limits")
 async def test_one_beyond_all_chunks_is_counted_and_the_next_arrives(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        bridge = edge.share(IMAGE)
+        bridge = edge.bridge.share(IMAGE)
         await bridge.ready(WAIT_S)
-        await hub.read(IMAGE).ready(WAIT_S)
-        edge.graph.publish(IMAGE, b"before")
-        edge.graph.publish(IMAGE, bytes(65 * 1024 * 1024))
-        edge.graph.publish(IMAGE, b"after")
+        await hub.bridge.read(IMAGE).ready(WAIT_S)
+        edge.bridge.graph.publish(IMAGE, b"before")
+        edge.bridge.graph.publish(IMAGE, bytes(65 * 1024 * 1024))
+        edge.bridge.graph.publish(IMAGE, b"after")
         await until(lambda: delivered(hub, IMAGE) == 2)
         assert bridge.counters["too_large"] == 1
         assert lost(hub, IMAGE) == {"link_loss": 1}

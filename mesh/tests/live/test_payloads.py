@@ -67,16 +67,16 @@ def mark_chunks(file: Path) -> None:
 
 async def arrived(owner: Node, reader: Node, r: Route[bytes]) -> Event[bytes]:
     """Connect a route, and return its newest event at the reader."""
-    await owner.share(r).ready(WAIT_S)
-    await reader.read(r).ready(WAIT_S)
-    await until(lambda: reader.graph.latest(r))
-    event = reader.graph.latest(r)
+    await owner.bridge.share(r).ready(WAIT_S)
+    await reader.bridge.read(r).ready(WAIT_S)
+    await until(lambda: reader.bridge.graph.latest(r))
+    event = reader.bridge.graph.latest(r)
     assert event is not None
     return event
 
 
 def read(node: Node, event: Event[bytes], start: int, length: int) -> bytes | None:
-    with node.graph.payloads.reader(event) as reader:
+    with node.bridge.graph.payloads.reader(event) as reader:
         reader.seek(start)
         return reader.read(length)
 
@@ -116,29 +116,29 @@ async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path
         mesh.announce(f"nats://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
         async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("far") as far:
             for owner, reader, r in ((edge, hub, SCANS), (hub, far, RELAYED)):
-                await owner.share(r).ready(WAIT_S)
-                await reader.read(r).ready(WAIT_S)
+                await owner.bridge.share(r).ready(WAIT_S)
+                await reader.bridge.read(r).ready(WAIT_S)
             marks: list[int] = []
-            edge.graph.observe(SCANS, lambda event: marks.append(meter.moved))
-            hub.graph.observe(SCANS, lambda event: hub.graph.payloads.forward(event, RELAYED))
-            far.graph.observe(RELAYED, lambda event: marks.append(meter.moved))
-            published = await asyncio.to_thread(edge.graph.payloads.publish_file, SCANS, file)
+            edge.bridge.graph.observe(SCANS, lambda event: marks.append(meter.moved))
+            hub.bridge.graph.observe(SCANS, lambda event: hub.bridge.graph.payloads.forward(event, RELAYED))
+            far.bridge.graph.observe(RELAYED, lambda event: marks.append(meter.moved))
+            published = await asyncio.to_thread(edge.bridge.graph.payloads.publish_file, SCANS, file)
             event = await arrived(hub, far, RELAYED)
             assert marks[1] - marks[0] < 64 * 1024
             assert event.parents == [published.id]
-            assert edge.graph.payloads.demand()[0].fetches == 0
+            assert edge.bridge.graph.payloads.demand()[0].fetches == 0
 
             reads = (asyncio.to_thread(read, far, event, CHUNK_BYTES - 5, 10) for _ in range(2))
             assert await asyncio.gather(*reads) == [DATA[CHUNK_BYTES - 5 : CHUNK_BYTES + 5]] * 2
-            assert [node.graph.payloads.demand()[0].fetches for node in (edge, hub, far)] == [2, 2, 2]
+            assert [node.bridge.graph.payloads.demand()[0].fetches for node in (edge, hub, far)] == [2, 2, 2]
 
             assert await asyncio.to_thread(read, far, event, size - 1, 9) == bytes(1)
 
             if size < 1 << 30 or os.environ.get("MESHFOLD_FULL_SIZE"):
                 copy = file.with_name("copy")
-                await asyncio.to_thread(lambda: far.graph.payloads.reader(event).save(copy))
+                await asyncio.to_thread(lambda: far.bridge.graph.payloads.reader(event).save(copy))
                 assert await asyncio.to_thread(filecmp.cmp, file, copy, shallow=False)
-                for row in (row for node in (edge, hub, far) for row in node.graph.payloads.demand()):
+                for row in (row for node in (edge, hub, far) for row in node.bridge.graph.payloads.demand()):
                     # The last chunk was read before, and may have left the cache since.
                     assert row.fetched_bytes == size + CHUNK_BYTES * (size > PayloadPolicy().max_bytes)
                     assert row.kept_bytes <= PayloadPolicy().max_bytes
@@ -148,29 +148,29 @@ async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path
 async def test_a_transfer_continues_after_the_owner_restarts(mesh: LocalMesh, file: Path) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            edge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store"))
-            edge.graph.payloads.publish_file(SCANS, file)
+            edge.bridge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store"))
+            edge.bridge.graph.payloads.publish_file(SCANS, file)
             event = await arrived(edge, hub, SCANS)
             assert await asyncio.to_thread(read, hub, event, 0, 4) == DATA[:4]
         async with mesh.node("far") as far:
-            far.graph.payloads.configure(SCANS, PayloadPolicy(timeout=0.1))
+            far.bridge.graph.payloads.configure(SCANS, PayloadPolicy(timeout=0.1))
             with pytest.raises(TransportTimeout):
-                await far.graph.payloads.aopen(event)
-        opening = asyncio.create_task(hub.graph.payloads.aopen(event))
+                await far.bridge.graph.payloads.aopen(event)
+        opening = asyncio.create_task(hub.bridge.graph.payloads.aopen(event))
         edge = mesh.node("edge")
-        edge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store"))
+        edge.bridge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store"))
         async with edge:
-            edge.share(SCANS)
+            edge.bridge.share(SCANS)
             assert (await opening).data == DATA
-        assert hub.graph.payloads.demand()[0].fetched_bytes == len(DATA)
+        assert hub.bridge.graph.payloads.demand()[0].fetched_bytes == len(DATA)
 
 
 async def test_other_bytes_than_the_published_ones_are_refused(mesh: LocalMesh, file: Path) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        edge.graph.payloads.publish_file(SCANS, file)
+        edge.bridge.graph.payloads.publish_file(SCANS, file)
         event = await arrived(edge, hub, SCANS)
         with pytest.raises(WiringError, match="event loop"):
-            hub.graph.payloads.open(event)
+            hub.bridge.graph.payloads.open(event)
         index = chunk_of(DATA[::-1], INDEX)
         more = False
 
@@ -179,13 +179,13 @@ async def test_other_bytes_than_the_published_ones_are_refused(mesh: LocalMesh, 
 
         parts_of(edge).responder.serve(PAYLOAD, lie)
         with pytest.raises(PayloadDamaged, match="the index"):
-            await hub.graph.payloads.aopen(event)
-        index = edge.graph.payloads.chunks(SCANS, event.payload_reference or "")(INDEX)
+            await hub.bridge.graph.payloads.aopen(event)
+        index = edge.bridge.graph.payloads.chunks(SCANS, event.payload_reference or "")(INDEX)
         with pytest.raises(PayloadDamaged, match="chunk 0"):
-            await hub.graph.payloads.aopen(event)
+            await hub.bridge.graph.payloads.aopen(event)
         more = True
         with pytest.raises(FrameRejected, match="size"):
-            await hub.graph.payloads.aopen(event)
+            await hub.bridge.graph.payloads.aopen(event)
 
 
 @pytest.mark.parametrize(
@@ -205,9 +205,9 @@ async def test_the_owner_checks_the_grant(
         mesh.node("edge") as edge,
         mesh.node("outsider", granted=False) as outsider,
     ):
-        edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA))
+        edge.bridge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA))
         event = await arrived(edge, hub, SCANS)
-        assert (await hub.graph.payloads.aopen(event)).data == DATA
+        assert (await hub.bridge.graph.payloads.aopen(event)).data == DATA
         query = ChunkQuery(SCANS.address, event.payload_reference or "", 0, 0)
         with pytest.raises(error):
             await outsider.admin.query(PAYLOAD, query, node="edge", timeout=WAIT_S)
@@ -217,10 +217,10 @@ async def test_a_rate_limit_below_the_size_of_a_chunk_only_slows_a_reader(mesh: 
     slowly = (Caveat(CaveatKind.BYTES_PER_S, (1000,)),)
     mesh.grant("outsider", Capability(Action.META_READ | Action.PAYLOAD_OPEN, SCANS.address, slowly))
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:
-        edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA[:2000]))
+        edge.bridge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA[:2000]))
         event = await arrived(edge, outsider, SCANS)
         began = parts_of(edge).scope.loop.time()
-        assert (await outsider.graph.payloads.aopen(event)).data == DATA[:2000]
+        assert (await outsider.bridge.graph.payloads.aopen(event)).data == DATA[:2000]
         assert parts_of(edge).scope.loop.time() - began >= 1.0
 
 
@@ -228,8 +228,8 @@ async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
     mesh: LocalMesh, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(SCANS, grace=120.0).ready(WAIT_S)
-        event = edge.graph.payloads.publish_file(SCANS, file)
+        await edge.bridge.share(SCANS, grace=120.0).ready(WAIT_S)
+        event = edge.bridge.graph.payloads.publish_file(SCANS, file)
         query = ChunkQuery(SCANS.address, event.payload_reference or "", INDEX, 0)
         owner = parts_of(edge).me.identity
         ask = parts_of(hub).requester.ask
@@ -245,8 +245,8 @@ async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
 
 async def from_store(node: Node, r: Route[bytes] = STORED_SCANS) -> Event[bytes]:
     """Return the first stored event of a route."""
-    with node.graph.stream(r) as events:
-        node.read(r, since="first")
+    with node.bridge.graph.stream(r) as events:
+        node.bridge.read(r, since="first")
         return await asyncio.wait_for(anext(events), WAIT_S)
 
 
@@ -258,14 +258,14 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
     monkeypatch.setattr("meshfold_mesh.voter.store.stream_monitor.SETTLE_S", WAIT_S)
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
-            shared = edge.share(STORED_SCANS)
-            event = edge.graph.payloads.publish_file(SCANS, file)
+            shared = edge.bridge.share(STORED_SCANS)
+            event = edge.bridge.graph.payloads.publish_file(SCANS, file)
             await shared.reached("broker", WAIT_S)
             last = chunk_id(event.producer, ChunkQuery(SCANS.address, event.payload_reference or "", 2, 0))
             await edge.diagnostics.transport.publish(
                 parts_of(edge).connection.subjects.chunk(last, SCANS.addr), b"foreign"
             )
-            await edge.store_payload(event, WAIT_S)
+            await edge.bridge.store_payload(event, WAIT_S)
         stored = b"".join(one.read_bytes() for one in mesh.state_dir.rglob("*.blk"))
         assert len(stored) > len(DATA) and DATA[:64] not in stored
         assert mesh.server is not None
@@ -276,7 +276,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
                 event = await from_store(reader)
                 assert await asyncio.to_thread(read, reader, event, len(DATA) - 9, 9) == DATA[-9:]
                 assert meter.moved < CHUNK_BYTES and parts_of(reader).diagnostics.refusals.rejected["short"]
-                assert (await reader.graph.payloads.aopen(event)).value == DATA
+                assert (await reader.bridge.graph.payloads.aopen(event)).value == DATA
             await until(lambda: not meter.open)
 
 
@@ -285,24 +285,24 @@ async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_erro
     mesh: LocalMesh, file: Path
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        edge.share(STORED_SCANS)
+        edge.bridge.share(STORED_SCANS)
         file.with_name("other").write_bytes(DATA[:99])
         lost, again = (
-            edge.graph.payloads.publish_file(SCANS, one) for one in (file, file.with_name("other"))
+            edge.bridge.graph.payloads.publish_file(SCANS, one) for one in (file, file.with_name("other"))
         )
         for event in (lost, again):
-            await edge.store_payload(event, WAIT_S)
+            await edge.bridge.store_payload(event, WAIT_S)
         restart_server(mesh)
-        with hub.graph.stream(SCANS) as events:
-            hub.read(STORED_SCANS, since="first")
+        with hub.bridge.graph.stream(SCANS) as events:
+            hub.bridge.read(STORED_SCANS, since="first")
             first, second = [await asyncio.wait_for(anext(events), WAIT_S) for _ in range(2)]
         assert await asyncio.to_thread(read, hub, first, 0, 9) == DATA[:9]
-        await edge.store_payload(again, WAIT_S)
+        await edge.bridge.store_payload(again, WAIT_S)
         for event in (lost, again):
-            edge.graph.payloads.evict(event)
-        assert (await hub.graph.payloads.aopen(second)).value == DATA[:99]
+            edge.bridge.graph.payloads.evict(event)
+        assert (await hub.bridge.graph.payloads.aopen(second)).value == DATA[:99]
         with pytest.raises(PayloadGone):
-            await hub.graph.payloads.aopen(first)
+            await hub.bridge.graph.payloads.aopen(first)
 
 
 async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
@@ -310,18 +310,20 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
 ) -> None:
     r = route("edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True, retention="7d")
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        small = edge.graph.payloads.publish_file(SCANS, file)
+        small = edge.bridge.graph.payloads.publish_file(SCANS, file)
         with pytest.raises(WiringError, match="does not store"):
-            await edge.store_payload(small)
-        edge.share(STORED_SCANS.with_options(retention_bytes=1 << 20))
+            await edge.bridge.store_payload(small)
+        edge.bridge.share(STORED_SCANS.with_options(retention_bytes=1 << 20))
         with pytest.raises(TooLarge, match="retention_bytes"):
-            await edge.store_payload(small)
+            await edge.bridge.store_payload(small)
         with pytest.raises(WiringError, match="not a file"):
-            await edge.store_payload(edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA)))
-        edge.share(r)
-        event = edge.graph.payloads.publish_file(r, file)
-        await edge.store_payload(event, WAIT_S)
-        edge.graph.payloads.evict(event)
+            await edge.bridge.store_payload(
+                edge.bridge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA))
+            )
+        edge.bridge.share(r)
+        event = edge.bridge.graph.payloads.publish_file(r, file)
+        await edge.bridge.store_payload(event, WAIT_S)
+        edge.bridge.graph.payloads.evict(event)
         assert await asyncio.to_thread(read, hub, await from_store(hub, r), 0, 9) == DATA[:9]
         # The voter counts the chunks after the broker has stored them.
         async with asyncio.timeout(WAIT_S):

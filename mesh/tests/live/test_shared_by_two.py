@@ -46,17 +46,17 @@ async def test_each_event_arrives_once_and_under_its_own_number(mesh: LocalMesh)
             await let_share(mesh, operator, name)
         async with mesh.node("a") as a, mesh.node("b") as b, mesh.node("panel") as panel:
             for node in (a, b):
-                await node.share(OUTPUT).ready(WAIT_S)
+                await node.bridge.share(OUTPUT).ready(WAIT_S)
             for node in (a, b):
-                await node.read(OUTPUT).ready(WAIT_S)
-            arriving = panel.graph.stream(OUTPUT)
-            await panel.read(OUTPUT).ready(WAIT_S)
+                await node.bridge.read(OUTPUT).ready(WAIT_S)
+            arriving = panel.bridge.graph.stream(OUTPUT)
+            await panel.bridge.read(OUTPUT).ready(WAIT_S)
             heard: dict[str, list[int]] = {"a": [], "b": []}
             for node in (a, b):
-                node.graph.pipe(OUTPUT).observe(heard[node.name].append)
+                node.bridge.graph.pipe(OUTPUT).observe(heard[node.name].append)
             seen = []
             for value in range(20):
-                (a, b)[value // 10].graph.publish(OUTPUT, value)
+                (a, b)[value // 10].bridge.graph.publish(OUTPUT, value)
                 async with asyncio.timeout(WAIT_S):
                     event = await anext(arriving)
                 seen.append((event.value, event.producer.hex(), event.seq))

@@ -17,16 +17,16 @@ FLOW = route("edge", "line", "flow", schema=Schema.int())
 
 async def test_single_events_leave_within_publish_and_bursts_become_one_frame(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        bridge = await edge.share(FLOW, express=True).ready(WAIT_S)
+        bridge = await edge.bridge.share(FLOW, express=True).ready(WAIT_S)
         seen = list[int]()
-        hub.graph.observe(FLOW, lambda event: seen.append(event.seq))
-        await hub.read(FLOW).ready(WAIT_S)
+        hub.bridge.graph.observe(FLOW, lambda event: seen.append(event.seq))
+        await hub.bridge.read(FLOW).ready(WAIT_S)
 
         async def frames(events: int) -> tuple[int, int]:
             """Publish. Return the frames that were sent at once, and in all."""
             before = bridge.counters["frames"]
             for _ in range(events):
-                edge.graph.publish(FLOW, 0)
+                edge.bridge.graph.publish(FLOW, 0)
             at_once = bridge.counters["frames"] - before
             await asyncio.sleep(0)
             return at_once, bridge.counters["frames"] - before

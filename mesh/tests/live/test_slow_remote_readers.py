@@ -34,8 +34,8 @@ FRAMES = route("edge", "camera", "frame", schema=Schema.bytes())
 async def joined(mesh: LocalMesh, r: Any = NUMBERS, **share: Any) -> AsyncIterator[tuple[Node, Node]]:
     """A hub that reads a route, and the edge that shares it."""
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(r, **share).ready(WAIT_S)
-        await hub.read(r).ready(WAIT_S)
+        await edge.bridge.share(r, **share).ready(WAIT_S)
+        await hub.bridge.read(r).ready(WAIT_S)
         yield hub, edge
 
 
@@ -84,9 +84,9 @@ async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh) as (hub, edge):
-        stream = hub.graph.stream(NUMBERS, capacity=16, overflow="block")
+        stream = hub.bridge.graph.stream(NUMBERS, capacity=16, overflow="block")
         await told(edge)
-        edge.graph.publish_many(NUMBERS, list(range(5000)))
+        edge.bridge.graph.publish_many(NUMBERS, list(range(5000)))
         found: list[int] = []
         most = 0
         async with asyncio.timeout(WAIT_S):
@@ -108,17 +108,19 @@ async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_tak
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh) as (hub, edge):
-        assert edge.graph.flow.snapshot(NUMBERS).leaving is None
-        _unread = hub.graph.stream(NUMBERS, capacity=16, overflow="block")
+        assert edge.bridge.graph.flow.snapshot(NUMBERS).leaving is None
+        _unread = hub.bridge.graph.stream(NUMBERS, capacity=16, overflow="block")
         await told(edge)
-        assert edge.graph.flow.snapshot(NUMBERS).leaving == 16
-        edge.graph.publish_many(NUMBERS, list(range(100)))
-        await until(lambda: edge.graph.flow.snapshot(NUMBERS).leaving == 0)
+        assert edge.bridge.graph.flow.snapshot(NUMBERS).leaving == 16
+        edge.bridge.graph.publish_many(NUMBERS, list(range(100)))
+        await until(lambda: edge.bridge.graph.flow.snapshot(NUMBERS).leaving == 0)
         await until(lambda: out(edge)["pending"] == 84)
-        tap, reader = [info for info in edge.graph.flow.credit() if info.authority in ("bridge", "reader")]
+        tap, reader = [
+            info for info in edge.bridge.graph.flow.credit() if info.authority in ("bridge", "reader")
+        ]
         assert (tap.authority, tap.gate, tap.available) == ("bridge", False, TAP_EVENTS_MAX - 84)
         assert (reader.name, reader.available, reader.granted, reader.spent) == ("hub", 0, 16, 16)
-        await until(lambda: edge.graph.flow.credit()[-1].waits > 0)
+        await until(lambda: edge.bridge.graph.flow.credit()[-1].waits > 0)
         # What a reader holds up is no failure of this node.
         assert parts_of(edge).bridges.outgoing[NUMBERS.address].stalled_s() == 0.0
         row = await accounts(hub)
@@ -129,13 +131,13 @@ async def test_a_reader_that_vanishes_holds_the_others_up_no_longer_than_it_coun
     mesh: LocalMesh,
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as slow:
-        await edge.share(NUMBERS).ready(WAIT_S)
-        await hub.read(NUMBERS).ready(WAIT_S)
-        await slow.read(NUMBERS).ready(WAIT_S)
-        everything = hub.graph.stream(NUMBERS, capacity=4096)
-        _unread = slow.graph.stream(NUMBERS, capacity=8, overflow="block")
+        await edge.bridge.share(NUMBERS).ready(WAIT_S)
+        await hub.bridge.read(NUMBERS).ready(WAIT_S)
+        await slow.bridge.read(NUMBERS).ready(WAIT_S)
+        everything = hub.bridge.graph.stream(NUMBERS, capacity=4096)
+        _unread = slow.bridge.graph.stream(NUMBERS, capacity=8, overflow="block")
         await until(lambda: "operator" in out(edge)["credit"]["readers"])
-        edge.graph.publish_many(NUMBERS, list(range(1000)))
+        edge.bridge.graph.publish_many(NUMBERS, list(range(1000)))
         await until(lambda: out(edge)["delivered"] == 8)
         # It is cut off from the server without a word, holding its credit.
         await parts_of(slow).connection.transport.close()
@@ -153,14 +155,14 @@ async def test_a_reader_that_closes_holds_nobody_up_at_once_and_its_unused_credi
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh) as (hub, edge):
-        stream = hub.graph.stream(NUMBERS, capacity=8, overflow="block")
+        stream = hub.bridge.graph.stream(NUMBERS, capacity=8, overflow="block")
         await told(edge)
-        edge.graph.publish_many(NUMBERS, [1, 2, 3])
-        await until(lambda: hub.graph.latest(NUMBERS) is not None)
+        edge.bridge.graph.publish_many(NUMBERS, [1, 2, 3])
+        await until(lambda: hub.bridge.graph.latest(NUMBERS) is not None)
         stream.close()
         await until(lambda: out(edge)["credit"]["readers"] == {})
         assert out(edge)["credit"]["revoked"] > 0
-        edge.graph.publish_many(NUMBERS, list(range(100)))
+        edge.bridge.graph.publish_many(NUMBERS, list(range(100)))
         await until(lambda: coming(hub)["delivered"] == 103)
 
 
@@ -177,23 +179,23 @@ async def drained(stream: EventStream[Any], count: int) -> list[Any]:
 async def test_a_restarted_reader_and_a_restarted_producer_begin_anew(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            await edge.share(NUMBERS).ready(WAIT_S)
+            await edge.bridge.share(NUMBERS).ready(WAIT_S)
             for retained in ([], [49]):
                 async with mesh.node("operator") as reader:
-                    await reader.read(NUMBERS).ready(WAIT_S)
-                    stream = reader.graph.stream(NUMBERS, capacity=4, overflow="block")
+                    await reader.bridge.read(NUMBERS).ready(WAIT_S)
+                    stream = reader.bridge.graph.stream(NUMBERS, capacity=4, overflow="block")
                     await until(lambda: "operator" in out(edge)["credit"]["readers"])
-                    edge.graph.publish_many(NUMBERS, list(range(50)))
+                    edge.bridge.graph.publish_many(NUMBERS, list(range(50)))
                     assert await drained(stream, 50 + len(retained)) == [*retained, *range(50)]
                 await until(lambda: out(edge)["credit"]["readers"] == {})
-        bridge = hub.read(NUMBERS)
-        stream = hub.graph.stream(NUMBERS, capacity=4, overflow="block")
+        bridge = hub.bridge.read(NUMBERS)
+        stream = hub.bridge.graph.stream(NUMBERS, capacity=4, overflow="block")
         for _ in range(2):
             async with mesh.node("edge") as edge:
-                await edge.share(NUMBERS).ready(WAIT_S)
+                await edge.bridge.share(NUMBERS).ready(WAIT_S)
                 await bridge.ready(WAIT_S)
                 await told(edge)
-                edge.graph.publish_many(NUMBERS, list(range(50)))
+                edge.bridge.graph.publish_many(NUMBERS, list(range(50)))
                 assert await drained(stream, 50) == list(range(50))
 
 
@@ -213,9 +215,9 @@ async def test_words_of_credit_that_are_lost_are_said_again(
             await publish(subject, data, **more)
 
         monkeypatch.setattr(parts_of(hub).connection.transport, "publish", lossy)
-        stream = hub.graph.stream(NUMBERS, capacity=32, overflow="block")
+        stream = hub.bridge.graph.stream(NUMBERS, capacity=32, overflow="block")
         await told(edge)
-        edge.graph.publish_many(NUMBERS, list(range(300)))
+        edge.bridge.graph.publish_many(NUMBERS, list(range(300)))
         assert await drained(stream, 300) == list(range(300))
         row = await accounts(hub)
     assert lost > 0
@@ -230,7 +232,7 @@ async def test_whoever_may_not_read_a_route_cannot_hold_it_up(
         assert receiver is not None
         send = parts_of(hub).bridges.incoming[NUMBERS.address]._send_credit
         me = parts_of(edge).me.identity.tag
-        life = edge.graph.incarnation
+        life = edge.bridge.graph.incarnation
         # Of another life of the producer: nothing changes, nothing is refused.
         await send(Credit(me, bytes(8), 0, 0))
         await send(Credit(me, life, 0, 7))
@@ -243,20 +245,20 @@ async def test_whoever_may_not_read_a_route_cannot_hold_it_up(
 
 async def test_block_holds_the_publisher_up_and_reject_refuses_it(mesh: LocalMesh) -> None:
     async with joined(mesh, flow=FlowPolicy(overflow="block")) as (hub, edge):
-        assert edge.graph.flow.describe(out_edge(edge)).flow.overflow == "block"
-        stream = hub.graph.stream(NUMBERS, capacity=4096, overflow="block")
+        assert edge.bridge.graph.flow.describe(out_edge(edge)).flow.overflow == "block"
+        stream = hub.bridge.graph.stream(NUMBERS, capacity=4096, overflow="block")
         await told(edge)
         more = TAP_EVENTS_MAX + 10_000
         publisher = threading.Thread(
-            target=edge.graph.publish_many, args=(NUMBERS, list(range(more))), daemon=True
+            target=edge.bridge.graph.publish_many, args=(NUMBERS, list(range(more))), daemon=True
         )
         publisher.start()
         # The publisher may also block before the reader's credit is used, and then go on.
         await until(lambda: out(edge)["offered"] >= TAP_EVENTS_MAX + 4096)
-        await until(lambda: edge.graph.flow.snapshot(NUMBERS).blocked_senders == 1)
+        await until(lambda: edge.bridge.graph.flow.snapshot(NUMBERS).blocked_senders == 1)
         assert out(edge)["pending"] == TAP_EVENTS_MAX
         with pytest.raises(WouldBlock):
-            edge.graph.try_publish(NUMBERS, 7)
+            edge.bridge.graph.try_publish(NUMBERS, 7)
         found: list[int] = []
         async with asyncio.timeout(WAIT_S):
             while len(found) < more:
@@ -270,18 +272,18 @@ async def test_block_holds_the_publisher_up_and_reject_refuses_it(mesh: LocalMes
 
 def out_edge(node: Node) -> int:
     """The number of a route's tap."""
-    return next(info.edge for info in node.graph.flow.credit() if info.authority == "bridge")
+    return next(info.edge for info in node.bridge.graph.flow.credit() if info.authority == "bridge")
 
 
 async def test_without_block_the_oldest_go_counted_at_both_ends_before_any_frame_shows_the_gap(
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh) as (hub, edge):
-        stream = hub.graph.stream(NUMBERS, capacity=8, overflow="block")
+        stream = hub.bridge.graph.stream(NUMBERS, capacity=8, overflow="block")
         await told(edge)
-        edge.graph.publish_many(NUMBERS, [0] * 8)
+        edge.bridge.graph.publish_many(NUMBERS, [0] * 8)
         await until(lambda: out(edge)["delivered"] == 8)
-        edge.graph.publish_many(NUMBERS, list(range(TAP_EVENTS_MAX + 500)))
+        edge.bridge.graph.publish_many(NUMBERS, list(range(TAP_EVENTS_MAX + 500)))
         row = await accounts(hub)
         assert row.dropped == {"overflow_oldest": 500}
         assert (row.delivered, row.pending, row.unexplained) == (8, TAP_EVENTS_MAX, 0)
@@ -301,25 +303,25 @@ async def test_an_isolated_share_waits_for_nobody_and_a_lossy_reader_holds_nobod
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh, flow=FlowPolicy(backpressure="isolate")) as (hub, edge):
-        _unread = hub.graph.stream(NUMBERS, capacity=4, overflow="block")
-        edge.graph.publish_many(NUMBERS, list(range(100)))
+        _unread = hub.bridge.graph.stream(NUMBERS, capacity=4, overflow="block")
+        edge.bridge.graph.publish_many(NUMBERS, list(range(100)))
         await until(lambda: out(edge)["delivered"] == 100)
         assert out(edge)["credit"] == {}
     async with joined(mesh) as (hub, edge):
-        _unread = hub.graph.stream(NUMBERS, capacity=4)
-        edge.graph.publish_many(NUMBERS, list(range(100)))
+        _unread = hub.bridge.graph.stream(NUMBERS, capacity=4)
+        edge.bridge.graph.publish_many(NUMBERS, list(range(100)))
         await until(lambda: coming(hub)["delivered"] == 100)
         assert (coming(hub)["credit_words"], out(edge)["credit"]["readers"]) == (0, {})
 
 
 async def test_bytes_are_credit_over_the_wire_too(mesh: LocalMesh) -> None:
     async with joined(mesh, FRAMES) as (hub, edge):
-        box = hub.graph.mailbox("frames", capacity=64, max_bytes=100_000, schema=Schema.bytes())
-        hub.graph.connect(FRAMES, box)
+        box = hub.bridge.graph.mailbox("frames", capacity=64, max_bytes=100_000, schema=Schema.bytes())
+        hub.bridge.graph.connect(FRAMES, box)
         await told(edge, FRAMES)
         sent = [bytes([number]) * 30_000 for number in range(20)]
-        edge.graph.publish_many(FRAMES, sent)
-        await until(lambda: edge.graph.flow.snapshot(FRAMES).largest_queue_depth > 10)
+        edge.bridge.graph.publish_many(FRAMES, sent)
+        await until(lambda: edge.bridge.graph.flow.snapshot(FRAMES).largest_queue_depth > 10)
         consumer = box.consumer()
         found: list[bytes] = []
         inlet = parts_of(hub).bridges.incoming[FRAMES.address].inlet
@@ -341,11 +343,11 @@ async def test_bytes_are_credit_over_the_wire_too(mesh: LocalMesh) -> None:
 async def test_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            await edge.share(NUMBERS).ready(WAIT_S)
-            await hub.read(NUMBERS).ready(WAIT_S)
-            stream = hub.graph.stream(NUMBERS, capacity=4, overflow="block")
+            await edge.bridge.share(NUMBERS).ready(WAIT_S)
+            await hub.bridge.read(NUMBERS).ready(WAIT_S)
+            stream = hub.bridge.graph.stream(NUMBERS, capacity=4, overflow="block")
             await told(edge)
-            edge.graph.publish_many(NUMBERS, list(range(1000)))
+            edge.bridge.graph.publish_many(NUMBERS, list(range(1000)))
         found: list[int] = []
         async with asyncio.timeout(WAIT_S):
             while len(found) < 1000:
@@ -358,7 +360,7 @@ async def test_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
 
 async def test_the_broker_cannot_move_credit_to_another_route(mesh: LocalMesh) -> None:
     async with joined(mesh) as (hub, edge):
-        await edge.share(FRAMES).ready(WAIT_S)
+        await edge.bridge.share(FRAMES).ready(WAIT_S)
         parts = parts_of(edge)
         seen = list[Message]()
         meant, other = (parts_of(edge).bridges.outgoing[r.address]._credit for r in (NUMBERS, FRAMES))
@@ -368,7 +370,7 @@ async def test_the_broker_cannot_move_credit_to_another_route(mesh: LocalMesh) -
             parts.connection.subjects.route_any_site("c", NUMBERS.addr), seen.append
         )
         send = parts_of(hub).bridges.incoming[NUMBERS.address]._send_credit
-        await send(Credit(parts.me.identity.tag, edge.graph.incarnation, 0, 7))
+        await send(Credit(parts.me.identity.tag, edge.bridge.graph.incarnation, 0, 7))
         await until(lambda: seen)
         other._on_message(seen[0])
         meant._on_message(seen[0])

@@ -18,8 +18,8 @@ async def test_a_setpoint_is_served(simulated_mesh: SimulatedMesh) -> None:
     setpoint = mf.WriteBinding.logical("pump", "motor", "rpm", schema=mf.Schema.int())
     pump, panel = await mesh.start("pump", "panel")
     with mesh.disconnect(pump):
-        pump.graph.writes.bind(setpoint).device(lambda rpm: rpm)
-        bridge = pump.share(setpoint.request)
+        pump.bridge.graph.writes.bind(setpoint).device(lambda rpm: rpm)
+        bridge = pump.bridge.share(setpoint.request)
         await mesh.advance(OUTAGE)
     await bridge.ready(60)
     assert (await panel.request(setpoint.request, 1200, timeout=30)).value == 1200
@@ -30,18 +30,18 @@ async def test_a_route_is_read(simulated_mesh: SimulatedMesh, owner: str) -> Non
     mesh = simulated_mesh
     route = mf.route(f"{owner}/motor/rpm", int)
     pump, panel = await mesh.start("pump", "panel")
-    pump.share(rpm := mf.route("pump/motor/rpm", int))
+    pump.bridge.share(rpm := mf.route("pump/motor/rpm", int))
     with mesh.disconnect(panel):
-        bridge = panel.read(route)
+        bridge = panel.bridge.read(route)
         await mesh.advance(OUTAGE)
     await bridge.ready(60)
     await pump.publish(rpm, 1200)
-    assert (await mesh.until(lambda: panel.graph.latest(route))).value == 1200
+    assert (await mesh.until(lambda: panel.bridge.graph.latest(route))).value == 1200
 
 
 async def test_a_shreddable_route_gets_its_keys(simulated_mesh: SimulatedMesh) -> None:
     pump = await simulated_mesh.start("pump")
     with simulated_mesh.disconnect(pump):
-        bridge = pump.share(mf.route("pump/door/badge", str, shreddable=True))
+        bridge = pump.bridge.share(mf.route("pump/door/badge", str, shreddable=True))
         await simulated_mesh.advance("40s")
     await bridge.ready(60)

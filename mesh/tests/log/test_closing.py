@@ -71,7 +71,7 @@ async def test_a_node_sends_the_backlog_of_this_run_without_polling(
     checks = Mock(wraps=vars(RouteWriter)["is_worth_waiting_for"].fget)
     monkeypatch.setattr(RouteWriter, "is_worth_waiting_for", property(checks))
     depot = await mesh.start("depot")
-    bridge = depot.share(FARES)
+    bridge = depot.bridge.share(FARES)
     await bridge.ready()
     if writer == "pipeline":
         depot.pipe(FARES).map(lambda _: os.urandom(BYTES_PER_S)).into(RECEIPTS)
@@ -101,7 +101,7 @@ async def test_the_wait_ends_and_the_rest_is_logged(
     if limit == "the timeout":
         monkeypatch.setenv("MESHFOLD_SHUTDOWN_TIMEOUT", "2s")
     depot = await mesh.start("depot")
-    await depot.share(FARES).ready()
+    await depot.bridge.share(FARES).ready()
     with mesh.bandwidth("depot", BYTES_PER_S / 20):
         await record(depot)
         stopping = asyncio.ensure_future(stop(mesh))
@@ -115,7 +115,7 @@ async def test_the_wait_ends_and_the_rest_is_logged(
 async def test_cancelling_the_close_ends_the_wait(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     depot = await mesh.start("depot")
-    await depot.share(FARES).ready()
+    await depot.bridge.share(FARES).ready()
     session = parts_of(depot)
     with mesh.bandwidth("depot", BYTES_PER_S / 20):
         await record(depot)

@@ -21,9 +21,9 @@ EVENTS = 120
 @pytest.fixture
 async def plant(simulated_mesh: SimulatedMesh) -> Plant:
     plant = await Plant.start(simulated_mesh)
-    shared = await plant.source.share(NUMBERS).ready()
+    shared = await plant.source.bridge.share(NUMBERS).ready()
     for number in range(EVENTS):
-        plant.source.graph.publish(NUMBERS, number, key=f"tag {number % 7}")
+        plant.source.bridge.graph.publish(NUMBERS, number, key=f"tag {number % 7}")
         await shared.reached("broker")
     return plant
 
@@ -41,8 +41,8 @@ async def test_a_backlog_of_single_events_needs_few_signatures(
     monkeypatch.setattr(Opener, "verify_stored", counting)
     office = await plant.mesh.start("office")
     events: list[Any] = []
-    office.graph.observe(NUMBERS, events.append)
-    office.read(NUMBERS)
+    office.bridge.graph.observe(NUMBERS, events.append)
+    office.bridge.read(NUMBERS)
     await plant.mesh.until(lambda: len(events) == EVENTS)
     assert [(event.seq, event.value, event.key) for event in events] == [
         (number + 1, number, f"tag {number % 7}") for number in range(EVENTS)
@@ -59,9 +59,9 @@ async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
         return number
 
     plant = await Plant.start(simulated_mesh)
-    shared = await plant.source.share(NUMBERS.with_options(retention="60s")).ready()
+    shared = await plant.source.bridge.share(NUMBERS.with_options(retention="60s")).ready()
     for number in range(60):
-        plant.source.graph.publish(NUMBERS, number)
+        plant.source.bridge.graph.publish(NUMBERS, number)
         await shared.reached("broker")
         if number == 9:
             await plant.mesh.advance(45)

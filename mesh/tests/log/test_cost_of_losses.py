@@ -118,7 +118,7 @@ async def test_a_lost_label_that_is_replayed_with_another_body_does_not_prevent_
     for number in range(6):
         await mesh.advance(1)
         await meter.publish(WATTS, number, until="broker")
-    await mesh.until(lambda: not meter.share(WATTS).counters["unconfirmed"])
+    await mesh.until(lambda: not meter.bridge.share(WATTS).counters["unconfirmed"])
     lost = list(filter(is_entry, stored_messages(mesh)[WATTS.address]))[3:]
     mesh.kill("broker")
     (stream,) = disk_of(mesh).streams.values()
@@ -137,9 +137,9 @@ async def test_a_large_event_is_refilled_if_one_of_its_entries_is_lost(simulated
     traces = [b"first", mesh.random.randbytes(2_000_000), b"last"]
     for trace in traces:
         await truck.publish(TRACES, trace, until="broker")
-    await mesh.until(lambda: not truck.share(TRACES).counters["unconfirmed"])
+    await mesh.until(lambda: not truck.bridge.share(TRACES).counters["unconfirmed"])
     lose_entry(mesh, TRACES, 100_000)
-    await mesh.until(lambda: truck.share(TRACES).counters["refilled"] == 1)
+    await mesh.until(lambda: truck.bridge.share(TRACES).counters["refilled"] == 1)
     await check_store(mesh, TRACES, traces)
 
 
@@ -203,7 +203,7 @@ async def start_meter(mesh: SimulatedMesh) -> mf.Node:
     for number in range(10):
         await meter.publish(WATTS, number, until="broker")
         await mesh.advance(15 if number % 5 == 4 else 0.01)
-    assert not meter.share(WATTS).counters["unconfirmed"]
+    assert not meter.bridge.share(WATTS).counters["unconfirmed"]
     return meter
 
 
@@ -221,11 +221,11 @@ async def test_new_events_wait_for_the_count_only_if_they_would_overtake_lost_on
     await mesh.advance(10)
     await meter.publish(WATTS, 10)
     await mesh.advance(10)
-    assert bool(meter.share(WATTS).counters["unsent"]) == has_lost_end
+    assert bool(meter.bridge.share(WATTS).counters["unsent"]) == has_lost_end
     mesh.kill("hub")
     counting.is_paused = False
     await mesh.start("hub")
-    await mesh.until(lambda: meter.share(WATTS).counters["refilled"] == 1 + 5 * has_lost_end)
+    await mesh.until(lambda: meter.bridge.share(WATTS).counters["refilled"] == 1 + 5 * has_lost_end)
     await check_store(mesh, WATTS, range(11))
 
 

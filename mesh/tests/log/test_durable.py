@@ -43,7 +43,7 @@ async def test_a_consumer_resumes_while_the_producer_is_away(mesh: LocalMesh) ->
     async with mesh.node("hub"):
         for numbers in (range(100), range(100, 200)):
             async with mesh.node("edge") as edge:
-                await store(edge, edge.share(COUNTS), numbers)
+                await store(edge, edge.bridge.share(COUNTS), numbers)
             events = await consume_all(mesh, name="billing")
             assert values(events) == list(numbers)
             assert not any("DELIVERY_DUPLICATED" in event.taints for event in events)
@@ -53,18 +53,18 @@ async def test_a_consumer_resumes_while_the_producer_is_away(mesh: LocalMesh) ->
 @pytest.mark.slow
 async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("reader") as reader:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, range(5000))
         with pytest.raises(TransportTimeout, match="no consumer"):
             await shared.reached("processed", 0.05)
-        stream = reader.graph.stream(COUNTS, capacity=64, overflow="block")
+        stream = reader.bridge.graph.stream(COUNTS, capacity=64, overflow="block")
         live = collect(hub)
-        reader.read(COUNTS)
-        await hub.read(LIVE_COUNTS).ready(WAIT_S)
+        reader.bridge.read(COUNTS)
+        await hub.bridge.read(LIVE_COUNTS).ready(WAIT_S)
         for number in range(5100):
             assert (await anext(stream)).value == number
             if number < 5000 and not number % 50:
-                edge.graph.publish(COUNTS, 5000 + number // 50)
+                edge.bridge.graph.publish(COUNTS, 5000 + number // 50)
         await eventually(lambda: values(live[-1:]) == [5099])
         flow = await reader.admin.query(ROWS, RowsQuery(ACCOUNTING), node="reader")
         assert [(row.offered, row.delivered, row.unexplained) for row in flow.flow] == [(5100, 5100, 0)]
@@ -74,7 +74,7 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
 @pytest.mark.real_server("it needs a clock that advances while code runs")
 async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, (1, 2, 3))
         between = datetime.now(UTC)
         await store(edge, shared, (4, 5, 6))
@@ -88,7 +88,7 @@ async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
 async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payload(mesh: LocalMesh) -> None:
     blobs = [b"top secret", os.urandom(3_000_000), b"last"]
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await store(edge, edge.share(BLOBS), blobs)
+        await store(edge, edge.bridge.share(BLOBS), blobs)
         assert values(await read_all(mesh, BLOBS)) == blobs
         mesh.node("outsider", granted=False)
         await grant(mesh, operator, "outsider", Action.META_READ, BLOBS)
@@ -101,7 +101,7 @@ async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payloa
 async def test_a_pipeline_continues_with_the_state_of_its_operators(mesh: LocalMesh) -> None:
     sums = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         for numbers in ((1, 2), (3, 4)):
             async with mesh.node("adder") as adder:
                 adder.pipe(COUNTS).scan(lambda total, value: total + value, 0).into(sums)
@@ -115,7 +115,7 @@ async def test_latest_has_the_values_of_all_runs_while_the_owner_is_away(mesh: L
     async with mesh.node("hub"):
         for run, keys in enumerate(("abc", "bd")):
             async with mesh.node("edge") as edge:
-                shared = edge.share(LATEST_COUNTS)
+                shared = edge.bridge.share(LATEST_COUNTS)
                 for key in keys:
                     await store(edge, shared, (-1, run), key)
         events = await read_all(mesh, latest=True)
@@ -134,21 +134,21 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
     async with mesh.node("hub") as hub, mesh.node("edge") as old, mesh.node("operator") as operator:
         await grant(mesh, operator, "spare", Action.OWN)
         seen = collect(hub)
-        reader = hub.read(COUNTS, latest=True)
+        reader = hub.bridge.read(COUNTS, latest=True)
         await reader.ready(WAIT_S)
         async with old.election("line").lead() as lease:
-            stale = old.share(LATEST_COUNTS, token=lease.token)
+            stale = old.bridge.share(LATEST_COUNTS, token=lease.token)
         await store(old, stale, [1], "a")
         await store(old, stale, [1], "b")
         async with mesh.node("spare") as new:
             async with new.election("line").lead() as lease:
-                fresh = new.share(LATEST_COUNTS, token=lease.token)
+                fresh = new.bridge.share(LATEST_COUNTS, token=lease.token)
             await store(new, fresh, [2], "a")
             with pytest.raises(Fenced):
                 await store(old, stale, [3], "a")
-            with old.graph.links.tap(COUNTS) as tap:
+            with old.bridge.graph.links.tap(COUNTS) as tap:
                 for token in (lease.token.number - 1, 2**40):
-                    old.graph.publish(COUNTS, 4, key="a")
+                    old.bridge.graph.publish(COUNTS, 4, key="a")
                     batch = tap.drain()
                     assert batch is not None
                     await parts_of(old).store.routes.log.append(COUNTS, batch, token=token)
@@ -195,7 +195,7 @@ async def test_a_log_reader_merges_routes_drops_duplicates_and_resumes(mesh: Loc
         ]
         async with log.follow([BLOBS]) as log_reader:
             assert [(batch.producer, batch.first_seq) async for batch in log_reader.backlog()] == [
-                (producer_id.producer(edge.graph.producer), 3)
+                (producer_id.producer(edge.bridge.graph.producer), 3)
             ]
 
 
@@ -203,10 +203,10 @@ async def test_a_log_reader_merges_routes_drops_duplicates_and_resumes(mesh: Loc
 async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         log = parts_of(edge).store.routes.log
-        tap = edge.graph.links.tap(COUNTS)
+        tap = edge.bridge.graph.links.tap(COUNTS)
         await log.declare(COUNTS, "at_least_once", Retention())
         for number in range(300):
-            edge.graph.publish(COUNTS, number)
+            edge.bridge.graph.publish(COUNTS, number)
             batch = tap.drain()
             assert batch is not None
             await log.append(COUNTS, batch, producer_id=ProducerId.named("", number.to_bytes(8)))
@@ -219,15 +219,15 @@ async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh:
 async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         cases: list[tuple[Any, Any, dict[str, Any], str]] = [
-            (edge.share, LIVE_COUNTS, {"outbox_bytes": 2**20}, "retention="),
-            (edge.share, COUNTS, {"outbox_bytes": 5}, "at least"),
-            (edge.share, LATEST_COUNTS, {"outbox_bytes": 2**20}, "retention_bytes="),
-            (edge.read, LIVE_COUNTS, {"since": "first"}, "retention="),
-            (edge.read, LIVE_COUNTS, {"latest": True}, "retention="),
+            (edge.bridge.share, LIVE_COUNTS, {"outbox_bytes": 2**20}, "retention="),
+            (edge.bridge.share, COUNTS, {"outbox_bytes": 5}, "at least"),
+            (edge.bridge.share, LATEST_COUNTS, {"outbox_bytes": 2**20}, "retention_bytes="),
+            (edge.bridge.read, LIVE_COUNTS, {"since": "first"}, "retention="),
+            (edge.bridge.read, LIVE_COUNTS, {"latest": True}, "retention="),
             (edge.on, LIVE_COUNTS, {"since": "last"}, "retention="),
-            (edge.read, LATEST_COUNTS, {"since": "last"}, "latest values"),
+            (edge.bridge.read, LATEST_COUNTS, {"since": "last"}, "latest values"),
             *(
-                (edge.read, COUNTS, {"since": since}, "not a valid position")
+                (edge.bridge.read, COUNTS, {"since": since}, "not a valid position")
                 for since in ("yesterday", "seq:0", "3", True, datetime.now(UTC).replace(tzinfo=None))
             ),
         ]
@@ -235,7 +235,7 @@ async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
             with pytest.raises(WiringError, match=message):
                 call(r, **options)
         with pytest.raises(WiringError, match="does not store"):
-            edge.share(LIVE_COUNTS).reached("broker")
+            edge.bridge.share(LIVE_COUNTS).reached("broker")
         assert not list(mesh.state_dir.rglob("durable.db")) and not list(mesh.state_dir.rglob("MF_*"))
 
 
@@ -248,10 +248,10 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
         mesh.node("link-blind") as blind,
         mesh.node("link-oslo") as link,
     ):
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         producer = parts_of(edge).me.identity
         await store(edge, shared, [1])
-        query = AcknowledgeRequest(COUNTS.address, edge.graph.incarnation, 1, "replicated")
+        query = AcknowledgeRequest(COUNTS.address, edge.bridge.graph.incarnation, 1, "replicated")
         for reader in (blind, hub):
             await parts_of(reader).requester.ask(producer, DURABLE_ACKNOWLEDGE, query, WAIT_S)
         with pytest.raises(TransportTimeout):
@@ -266,13 +266,13 @@ async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_tim
     own = route("hub", "line", "own", schema=Schema.int(), retention="7d")
     disk = threading.Event()
     async with mesh.node("hub") as hub:
-        shared = await hub.share(own).ready(WAIT_S)
+        shared = await hub.bridge.share(own).ready(WAIT_S)
         monkeypatch.setattr("meshfold_mesh.log.disk.write_ahead_log.WriteAheadLog.append", lambda *_: False)
         monkeypatch.setattr(
             "meshfold_mesh.log.disk.write_ahead_log.WriteAheadLog.is_fresh",
             property(lambda _: not disk.wait(WAIT_S)),
         )
-        hub.graph.publish(own, 1)
+        hub.bridge.graph.publish(own, 1)
         patient = shared.reached("broker", WAIT_S)
         await eventually(lambda: shared.counters["entries"])
         for reply in (shared.reached("broker", 0.02), shared.reached("local", 0.01)):

@@ -86,7 +86,7 @@ async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Pa
 
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         seen: list[Event[Any]] = []
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         consume(hub, seen)
         await store(edge, shared, range(10))
         if loss == "rolled back":
@@ -104,7 +104,7 @@ async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Pa
 async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS)
+            shared = edge.bridge.share(COUNTS)
             for number in range(3):
                 await store(edge, shared, [number])
             await confirmed(shared)
@@ -117,7 +117,7 @@ async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(m
         await reader.close()
         consume(hub, seen)
         async with mesh.node("edge") as edge:
-            edge.share(COUNTS)
+            edge.bridge.share(COUNTS)
             await eventually(lambda: len(seen) == 3)
         assert values(seen) == [0, 2, 1] and "ORDER_POSSIBLY_OUT_OF_ORDER" in seen[2].taints
 
@@ -140,13 +140,13 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
 
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("reader") as reader:
         lose(edge, 2)
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         for number in range(4):
             await store(edge, shared, [number])
         # One in the middle, and then the last one, which only a heartbeat reveals.
         lose(reader, 4, 7)
         seen = collect(reader)
-        bridge = reader.read(COUNTS, since="first")
+        bridge = reader.bridge.read(COUNTS, since="first")
         await eventually(lambda: len(seen) == 4)
         assert values(seen) == [0, 1, 2, 3] and bridge.counters["duplicates"] >= 1
 
@@ -155,7 +155,7 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
 async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalMesh, tmp_path: Path) -> None:
     folder = mesh.state_dir / "nodes" / "reader"
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         async with mesh.node("reader") as reader:
             entered = asyncio.Event()
             may_return = asyncio.Event()
@@ -187,7 +187,7 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     async with mesh.node("hub") as hub:
         own = route("hub", "line", "own", schema=Schema.int(), retention="7d")
         log = parts_of(hub).store.routes.log
-        shared = await hub.share(own).ready(WAIT_S)
+        shared = await hub.bridge.share(own).ready(WAIT_S)
         monkeypatch.setattr(log, "declare", lambda *_, **__: asyncio.Event().wait())
         restart_server(mesh, lambda _: None)
         await eventually(lambda: log.jetstream.reconnected_at)
@@ -206,7 +206,7 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
-            shared = spare.share(COUNTS)
+            shared = spare.bridge.share(COUNTS)
             for number in (1, 2, 3):
                 await store(spare, shared, [number])
             await confirmed(shared)
@@ -221,13 +221,13 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
     monkeypatch.setattr(outgoing, "STAGED_MAX", 1)
     async with mesh.node("hub") as hub:
         own = route("hub", "line", "own", schema=Schema.int(), retention="7d")
-        shared = await hub.share(own).ready(WAIT_S)
+        shared = await hub.bridge.share(own).ready(WAIT_S)
         with monkeypatch.context() as full:
             write = Mock(side_effect=StoreUnavailable("the disk is full", because="full"))
             full.setattr("meshfold_mesh.log.disk.local_store.LocalStore.write", write)
-            hub.graph.publish(own, 1)
+            hub.bridge.graph.publish(own, 1)
             await eventually(lambda: write.called)
-            hub.graph.publish(own, 2)
+            hub.bridge.graph.publish(own, 2)
             tried = write.call_count
             await eventually(lambda: write.call_count > tried + 1)
         await eventually(lambda: not shared.counters["pending"])
@@ -241,14 +241,14 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
-            shared = spare.share(COUNTS)
+            shared = spare.bridge.share(COUNTS)
             log = parts_of(spare).store.routes.log
             await store(spare, shared, [1, 2])
             await confirmed(shared)
             await shared.close()
             declared = await log.declare(COUNTS, "at_least_once", Retention())
-            tap = spare.graph.links.tap(COUNTS)
-            spare.graph.publish(COUNTS, 3)
+            tap = spare.bridge.graph.links.tap(COUNTS)
+            spare.bridge.graph.publish(COUNTS, 3)
             batch = tap.drain()
             parts = parts_of(spare)
             assert batch is not None
@@ -268,7 +268,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
         await broker.close()
         async with mesh.node("reader") as reader:
             seen = collect(reader)
-            reader.read(COUNTS, since="first")
+            reader.bridge.read(COUNTS, since="first")
             await eventually(
                 lambda: parts_of(reader).diagnostics.refusals.rejected["role"] and len(seen) >= 2
             )
@@ -279,7 +279,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
     r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True, retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shared = edge.share(r)
+        shared = edge.bridge.share(r)
         parts = parts_of(edge)
         await store(edge, shared, [1])
         epoch = parts.sealing.keyring.epochs.vector(r.addr.tokens, parts.me.clock.now_ms())[-1]
@@ -288,7 +288,7 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
         await store(edge, shared, [2])
         async with mesh.node("reader") as reader:
             seen = collect(reader, r)
-            bridge = reader.read(r, since="first")
+            bridge = reader.bridge.read(r, since="first")
             await eventually(lambda: seen)
             assert (values(seen), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
 
@@ -299,7 +299,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(
 ) -> None:
     disable_clock_reports(monkeypatch)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         parts = parts_of(liar)
         await store(edge, shared, [1])
         await confirmed(shared)
@@ -361,9 +361,9 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
     monkeypatch.setattr(scrubber, "EVERY_S", 0.2)
     monkeypatch.setattr(scrubber, "PAUSE_S", 0.2)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await store(edge, edge.share(COUNTS), [1])
+        await store(edge, edge.bridge.share(COUNTS), [1])
         reader = consume(hub, [], BLOBS)
-        shared = edge.share(BLOBS.with_options(**limit))
+        shared = edge.bridge.share(BLOBS.with_options(**limit))
         await reader.ready(WAIT_S)
         await store(edge, shared, [b"first"])
         await shared.reached("processed", WAIT_S)
@@ -389,14 +389,14 @@ async def test_a_full_store_refuses_events_and_loses_none(
     monkeypatch.setattr(sealing_queue, "TAP_EVENTS_MAX", 4)
     blob = os.urandom(2 * MIB)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(BLOBS, outbox_bytes=MIB).ready(WAIT_S)
+        shared = await edge.bridge.share(BLOBS, outbox_bytes=MIB).ready(WAIT_S)
         config = (await api(hub, "INFO"))["config"]
         await api(hub, "UPDATE", **config | {"max_bytes": MIB})
         with pytest.raises(StoreUnavailable, match="store is full"):
             await store(edge, shared, [blob])
-        edge.graph.publish_many(BLOBS, [b"waits"] * 4)
+        edge.bridge.graph.publish_many(BLOBS, [b"waits"] * 4)
         with pytest.raises(QueueFull):
-            edge.graph.publish(BLOBS, b"refused")
+            edge.bridge.graph.publish(BLOBS, b"refused")
         await api(hub, "UPDATE", **config)
         await eventually(lambda: not shared.counters["pending"])
         await shared.reached("broker", WAIT_S)
@@ -408,18 +408,18 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
     keys = [f"key-{number}" for number in range(10_000)]
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("edge") as edge:
-            await store(edge, edge.share(LATEST_COUNTS), [-1], "old")
+            await store(edge, edge.bridge.share(LATEST_COUNTS), [-1], "old")
         async with mesh.node("edge") as edge:
-            shared = edge.share(LATEST_COUNTS)
+            shared = edge.bridge.share(LATEST_COUNTS)
             for turn in range(14, 20):
-                edge.graph.publish_many(COUNTS, [turn] * len(keys), keys=keys)
+                edge.bridge.graph.publish_many(COUNTS, [turn] * len(keys), keys=keys)
             await shared.reached("broker", WAIT_S)
             await operator.admin.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
             async with mesh.node("reader") as reader:
                 parts = parts_of(reader)
                 await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
             async with mesh.node("reader") as reader:
-                bridge = reader.read(COUNTS, latest=True)
+                bridge = reader.bridge.read(COUNTS, latest=True)
                 await eventually(lambda: bridge.state == "ready" and shared.counters["outbox_bytes"] < MIB)
             await stream_shrinks(hub, "bytes", MIB)
             restart_server(mesh)
@@ -434,13 +434,13 @@ async def test_any_voter_keeps_the_store_and_one_alone_serves_readers(three: Loc
     await voters.start(*NAMES)
     try:
         async with three.node("edge") as edge, three.node("reader") as reader:
-            shared = edge.share(COUNTS)
+            shared = edge.bridge.share(COUNTS)
             for number in range(2):
                 await store(edge, shared, [number])
                 await confirmed(shared)
                 await voters.stop(await voters.leader())
             seen = collect(reader)
-            await reader.read(COUNTS, since="first").ready(WAIT_S)
+            await reader.bridge.read(COUNTS, since="first").ready(WAIT_S)
             await voters.stop(*voters.nodes)
             await store(edge, shared, [2])
             await eventually(lambda: values(seen) == [0, 1, 2])
@@ -458,18 +458,18 @@ async def test_other_servers_work_or_say_what_is_missing(
     try:
         mesh.announce(f"nats://127.0.0.1:{await server.port()}")
         async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-            shared = edge.share(BLOBS)
+            shared = edge.bridge.share(BLOBS)
             blobs = [bytes(500_000)] * 12
             if flags:
                 await store(edge, shared, blobs)
                 assert values(await read_all(mesh, BLOBS)) == blobs
                 return
-            for bridge in (shared, hub.read(BLOBS, since="first")):
+            for bridge in (shared, hub.bridge.read(BLOBS, since="first")):
                 with pytest.raises(ConfigError, match="need JetStream"):
                     await bridge.ready(WAIT_S)
             assert "need JetStream" in assess_store({}, await inspect_store(edge))[0]
-            edge.share(LIVE_COUNTS)
-            await hub.read(LIVE_COUNTS).ready(WAIT_S)
+            edge.bridge.share(LIVE_COUNTS)
+            await hub.bridge.read(LIVE_COUNTS).ready(WAIT_S)
     finally:
         server.stop()
 
@@ -481,7 +481,7 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
     with clustered(mesh) as servers:
         async with mesh.node("hub") as hub, mesh.node("edge") as edge:
             seen: list[Event[Any]] = []
-            shared = edge.share(COUNTS)
+            shared = edge.bridge.share(COUNTS)
             consume(hub, seen)
             await store(edge, shared, range(10))
             info = await api(hub, "INFO")
@@ -500,11 +500,11 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
 
 async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:
     (folder / "file").write_bytes(b"scan")
-    owner.share(BLOBS)
-    event = owner.graph.payloads.publish_file(BLOBS, folder / "file")
-    await owner.store_payload(event, WAIT_S)
-    owner.graph.payloads.evict(event)
-    assert (await reader.graph.payloads.aopen(event)).value == b"scan"
+    owner.bridge.share(BLOBS)
+    event = owner.bridge.graph.payloads.publish_file(BLOBS, folder / "file")
+    await owner.bridge.store_payload(event, WAIT_S)
+    owner.bridge.graph.payloads.evict(event)
+    assert (await reader.bridge.graph.payloads.aopen(event)).value == b"scan"
 
 
 def test_work_is_taken_over_while_the_leader_of_the_stream_dies(
@@ -522,7 +522,7 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
 
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS.with_options(retention="1h", retention_events=50))
+            shared = edge.bridge.share(COUNTS.with_options(retention="1h", retention_events=50))
             await store(edge, shared, range(7))
             await confirmed(shared)
         shown = await run("route", "show", COUNTS.text)
@@ -576,7 +576,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
     monkeypatch.setattr("meshfold_core.concurrency.tasks.RECANCEL_S", 0.05)
     async with mesh.node("hub"), mesh.node("edge") as edge, asyncio.timeout(WAIT_S):
         monkeypatch.setattr(parts_of(edge).store.routes.log, "declare", declare)
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await asking.wait()
         await shared.close()
 
@@ -599,7 +599,7 @@ async def test_a_damaged_store_is_noticed_and_refilled(
         monkeypatch.setattr(scrubber, "FILTERS_MAX", 0)
     blobs = [os.urandom(20_000) for _ in range(3)]
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(BLOBS)
+        shared = edge.bridge.share(BLOBS)
         for blob in blobs:
             await store(edge, shared, [blob])
         await confirmed(shared)
@@ -609,7 +609,7 @@ async def test_a_damaged_store_is_noticed_and_refilled(
             restart_server(mesh, spoil)
         await eventually(lambda: not unread or shared.counters["refilled"])
         seen = collect(hub, BLOBS)
-        hub.read(BLOBS, since="first")
+        hub.bridge.read(BLOBS, since="first")
         await eventually(lambda: len(seen) >= 3 and shared.counters["refilled"])
         assert sorted(values(seen)) == sorted(blobs)
         assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).losses == 1
@@ -620,7 +620,7 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         for number in range(6):
             await store(edge, shared, [number])
         monkeypatch.setattr(entry_reader, "QUEUE_BYTES_MAX", 1000)
@@ -634,7 +634,7 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
 async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mesh: LocalMesh) -> None:
     assert mesh.server is not None
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, [1])
         await shared.close()
         pid = mesh.server.pid
@@ -649,7 +649,7 @@ async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mes
         mesh.restart_server()
         await eventually(lambda: hub.diagnostics.transport.connected)
         seen = collect(hub)
-        hub.read(COUNTS, since="first")
+        hub.bridge.read(COUNTS, since="first")
         await eventually(lambda: values(seen) == [1])
 
 
@@ -658,7 +658,7 @@ async def test_an_entry_that_a_busy_server_refuses_is_sent_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(COUNTS).ready(WAIT_S)
+        shared = await edge.bridge.share(COUNTS).ready(WAIT_S)
         publish = edge.diagnostics.transport.publish
         refusals = [b'{"error":{"code":429,"err_code":10167,"description":"too many requests"}}']
 
@@ -683,7 +683,7 @@ async def test_doctor_finds_a_server_that_is_not_strict(
     )
     mesh.restart_server()
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(COUNTS).ready(WAIT_S)
+        await edge.bridge.share(COUNTS).ready(WAIT_S)
         assert "strict: false" in assess_store(hub.diagnostics.transport.server, await inspect_store(hub))[1]
 
 
@@ -692,8 +692,8 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
             seen = collect(hub)
-            hub.read(COUNTS, since="first")
-            await store(edge, edge.share(COUNTS), [1])
+            hub.bridge.read(COUNTS, since="first")
+            await store(edge, edge.bridge.share(COUNTS), [1])
         await eventually(lambda: seen and parts_of(hub).trust.directory.silent(seen[0].producer))
         for clean in (True, False):
             parts_of(hub).bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)

@@ -108,7 +108,7 @@ async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
     mesh: LocalMesh, subject: str
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, [1])
         await confirmed(shared)
         root = parts_of(edge).connection.subjects.root
@@ -118,7 +118,7 @@ async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
         LONG_BURST,
     )
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, [2])
         assert values(await read_all(mesh)) == [1, 2]
         await confirmed(shared)
@@ -130,7 +130,7 @@ async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
 @pytest.mark.real_server("what the server does with hostile messages")
 async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(COUNTS).ready(WAIT_S)
+        await edge.bridge.share(COUNTS).ready(WAIT_S)
         await api(hub, "UPDATE", **(await api(hub, "INFO"))["config"] | {"max_bytes": MIB})
         prefix = parts_of(hub).connection.subjects.entries(COUNTS.address).replace(".edge.", ".gate.")
     await send_burst(mesh, lambda number: f"{prefix}{number}", 20_000)
@@ -138,7 +138,7 @@ async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_i
         await stream_shrinks(hub, "messages", 0)
         assert parts_of(hub).diagnostics.refusals.rejected["header"] <= 4 * WINDOW_MESSAGES
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS)
+            shared = edge.bridge.share(COUNTS)
             await store(edge, shared, [1])
             await confirmed(shared)
 
@@ -149,7 +149,7 @@ async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entr
 ) -> None:
     disable_clock_reports(monkeypatch)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, [1])
         await confirmed(shared)
         messages = (await api(hub, "INFO"))["state"]["messages"]
@@ -181,7 +181,7 @@ async def test_routes_are_checked_in_turn_until_a_loss_is_found(
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
             await parts_of(edge).store.routes.log.declare(BLOBS, "at_least_once", Retention())
-            shared = edge.share(COUNTS)
+            shared = edge.bridge.share(COUNTS)
             await store(edge, shared, [1])
             await confirmed(shared)
         await api(hub, "PURGE", filter=parts_of(hub).connection.subjects.entries(COUNTS.address))
@@ -240,7 +240,7 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
             spare = await later.enter_async_context(mesh.node("spare"))
             books = [parts_of(node).trust.book for node in (hub, operator, spare)]
             contractor = await Contractor.declare(mesh, spare)
-            shared = spare.share(COUNTS.with_options(retention_bytes=MIB))
+            shared = spare.bridge.share(COUNTS.with_options(retention_bytes=MIB))
             await store(spare, shared, [1])
         await store(spare, shared, [2])
     # The grant ends now, which is earlier than the stopped nodes have cached.
@@ -270,7 +270,7 @@ async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothin
                 owning = await grant(three, operator, "spare", Action.OWN)
                 async with three.node("spare") as spare:
                     contractor = await Contractor.declare(three, spare)
-                    await store(spare, spare.share(COUNTS.with_options(retention_bytes=MIB)), [1])
+                    await store(spare, spare.bridge.share(COUNTS.with_options(retention_bytes=MIB)), [1])
                 await operator.admin.query(
                     GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S
                 )
@@ -287,7 +287,7 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
             contractor = await Contractor.declare(mesh, spare)
-            shared = spare.share(COUNTS.with_options(retention_bytes=MIB))
+            shared = spare.bridge.share(COUNTS.with_options(retention_bytes=MIB))
             await store(spare, shared, [1, 2])
             await confirmed(shared)
         await operator.admin.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
@@ -309,19 +309,19 @@ async def test_a_voter_from_a_backup_keeps_the_signed_entries_of_a_writer_that_i
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        await edge.share(COUNTS).ready(WAIT_S)
+        await edge.bridge.share(COUNTS).ready(WAIT_S)
     (folder,) = mesh.state_dir.glob("voter/*/raft")
     backup = shutil.copytree(folder, tmp_path / "backup")
     async with mesh.node("hub"), mesh.node("operator") as operator:
         await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
-            shared = spare.share(COUNTS)
+            shared = spare.bridge.share(COUNTS)
             await store(spare, shared, [1, 2])
             await confirmed(shared)
     shutil.rmtree(folder)
     shutil.copytree(backup, folder)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, [3])
         await confirmed(shared)
         assert (await state_of(hub, COUNTS)).events == 3

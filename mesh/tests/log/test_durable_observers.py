@@ -30,7 +30,7 @@ async def edge(mesh: LocalMesh) -> AsyncIterator[Node]:
 
 
 async def stored(edge: Node, numbers: range) -> Bridge:
-    shared = edge.share(COUNTS)
+    shared = edge.bridge.share(COUNTS)
     await store(edge, shared, numbers)
     return shared
 
@@ -49,7 +49,7 @@ def attach(node: Node, how: str, handle: Callable[[int], None]) -> None:
         for event in events:
             handle(event.value)
 
-    graph = node.graph
+    graph = node.bridge.graph
     if how == "batch":
         graph.observe(COUNTS, handle_batch, batch=True)
     elif how == "derived":
@@ -66,9 +66,9 @@ async def test_queues_with_default_options_get_all_of_a_backlog(mesh: LocalMesh,
         seen: dict[str, list[int]] = {"async": [], "batch": [], "derived": []}
         for how, numbers in seen.items():
             attach(reader, how, numbers.append)
-        events = reader.graph.stream(DERIVED)
-        results = reader.graph.pipe(COUNTS).flat_map(lambda number: [number, number]).stream()
-        reader.read(COUNTS)
+        events = reader.bridge.graph.stream(DERIVED)
+        results = reader.bridge.graph.pipe(COUNTS).flat_map(lambda number: [number, number]).stream()
+        reader.bridge.read(COUNTS)
         for number in range(3000):
             assert (await anext(events)).value == number
             assert [await anext(results), await anext(results)] == [number, number]
@@ -82,8 +82,8 @@ async def test_a_reader_waits_for_a_full_stream_and_says_so(
     for first in (0, 10, 20):
         await stored(edge, range(first, first + 10))
     async with mesh.node("reader") as reader, asyncio.timeout(WAIT_S):
-        stream = reader.graph.stream(COUNTS, capacity=4)
-        bridge = reader.read(COUNTS, since="first")
+        stream = reader.bridge.graph.stream(COUNTS, capacity=4)
+        bridge = reader.bridge.read(COUNTS, since="first")
         await eventually(lambda: "read that stream" in problems(reader))
         assert bridge.counters["delivered"] < 4 + 10
         assert [(await anext(stream)).value for _ in range(30)] == list(range(30))
@@ -95,12 +95,12 @@ async def test_other_publishers_neither_wait_for_a_queue_nor_displace_stored_eve
 ) -> None:
     await stored(edge, range(1))
     async with mesh.node("reader") as reader:
-        graph = reader.graph
+        graph = reader.bridge.graph
         graph.pipe(COUNTS).flat_map(lambda _: range(10)).into(DERIVED)
         graph.pipe(LIVE).into(DERIVED)
         events = graph.stream(DERIVED, capacity=2)
         results = graph.pipe(DERIVED).stream(capacity=2)
-        reader.read(COUNTS, since="first")
+        reader.bridge.read(COUNTS, since="first")
         await eventually(lambda: events.counters.pending == 10)
         for number in range(100, 110):
             graph.try_publish(LIVE, number)
@@ -113,19 +113,19 @@ async def test_a_queue_whose_rule_drops_events_does_not_hold_the_reader_up(
     await stored(edge, range(10))
     await stored(edge, range(10, 20))
     async with mesh.node("reader") as reader:
-        stream = reader.graph.stream(COUNTS, capacity=2, overflow="drop_oldest")
-        bridge = reader.read(COUNTS, since="first")
+        stream = reader.bridge.graph.stream(COUNTS, capacity=2, overflow="drop_oldest")
+        bridge = reader.bridge.read(COUNTS, since="first")
         await eventually(lambda: bridge.counters["delivered"] == 20)
         assert values(stream.blocking(0)) == [18, 19]
 
 
 async def test_a_stream_gets_all_latest_values_whatever_its_capacity(mesh: LocalMesh, edge: Node) -> None:
-    shared = edge.share(LATEST_COUNTS)
-    edge.graph.publish_many(COUNTS, list(range(10)), keys=list("abcdefghij"))
+    shared = edge.bridge.share(LATEST_COUNTS)
+    edge.bridge.graph.publish_many(COUNTS, list(range(10)), keys=list("abcdefghij"))
     await shared.reached("broker", WAIT_S)
     async with mesh.node("reader") as reader:
-        stream = reader.graph.stream(COUNTS, capacity=2)
-        await reader.read(COUNTS, latest=True).ready(WAIT_S)
+        stream = reader.bridge.graph.stream(COUNTS, capacity=2)
+        await reader.bridge.read(COUNTS, latest=True).ready(WAIT_S)
         assert sorted(values(stream.blocking(0))) == list(range(10))
 
 
@@ -139,13 +139,13 @@ async def test_stored_events_are_kept_while_another_thread_runs_the_turn(mesh: L
 
     await stored(edge, range(1))
     async with mesh.node("reader") as reader:
-        graph = reader.graph
+        graph = reader.bridge.graph
         results = graph.pipe(COUNTS).flat_map(lambda _: range(10)).stream(capacity=2)
         graph.observe(LIVE, hold)
         publishing = asyncio.create_task(asyncio.to_thread(graph.publish, LIVE, 0))
         try:
             await eventually(entered.is_set)
-            bridge = reader.read(COUNTS)
+            bridge = reader.bridge.read(COUNTS)
             await eventually(lambda: bridge.counters["frames"])
         finally:
             may_return.set()

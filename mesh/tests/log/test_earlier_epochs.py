@@ -42,7 +42,7 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
     mesh = simulated_mesh
     edge, _ = await mesh.start("edge", "office")
     await mesh.stop("office")
-    shared = edge.share(COUNTS.with_options(retention="forever"))
+    shared = edge.bridge.share(COUNTS.with_options(retention="forever"))
     for number, pattern in enumerate((">", COUNTS.text, "read.logical.edge.>")):
         await store(edge, shared, [number])
         await rotate(mesh, pattern)
@@ -56,7 +56,7 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
     await mesh.start("hub")
     office = await mesh.start("office")
     counts = collect(office)
-    office.read(COUNTS)
+    office.bridge.read(COUNTS)
     await mesh.until(lambda: len(counts) == 4)
     assert values(counts) == [0, 1, 2, 3]
 
@@ -67,8 +67,8 @@ async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
 ) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    shared = edge.share(COUNTS)
-    setpoints = edge.share(SETPOINT)
+    shared = edge.bridge.share(COUNTS)
+    setpoints = edge.bridge.share(SETPOINT)
     await store(edge, shared, [1])
     await store(edge, setpoints, [900])
     await mesh.advance(3)
@@ -76,24 +76,24 @@ async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
     await rotate(mesh)
     office = await mesh.start("office")
     # Nobody has re-encrypted the values of a `latest` route, so their key comes with the permission.
-    await office.read(SETPOINT).ready()
-    assert values(list(office.graph.latest_by_key(SETPOINT).values())) == [900]
+    await office.bridge.read(SETPOINT).ready()
+    assert values(list(office.bridge.graph.latest_by_key(SETPOINT).values())) == [900]
     edge = await mesh.start("edge")
-    await edge.share(SETPOINT).ready()
+    await edge.bridge.share(SETPOINT).ready()
     await mesh.advance(10)
     query = FetchEarlierKey(SETPOINT.address, ZERO, payloads=True)
     assert (await office.admin.query(EARLIER_KEY, query)).result == "before_permission"
-    await store(edge, edge.share(COUNTS), [2])
+    await store(edge, edge.bridge.share(COUNTS), [2])
     await rotate(mesh)
     counts = collect(office)
-    bridge = office.read(COUNTS, since="first")
+    bridge = office.bridge.read(COUNTS, since="first")
     await mesh.until(lambda: counts)
     assert (values(counts), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
 
     await mesh.apply(READER.format(more="reads_since = 2030-01-01"))
     office = await mesh.restart("office")
     counts = collect(office)
-    office.read(COUNTS, since="first")
+    office.bridge.read(COUNTS, since="first")
     await mesh.until(lambda: values(counts) == [1, 2])
 
 
@@ -118,7 +118,7 @@ async def test_a_right_that_had_a_break_begins_again_and_its_reader_stops_at_the
 ) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(COUNTS)
+    shared = edge.bridge.share(COUNTS)
     consume(office, [])
     await store(edge, shared, [1])
     await shared.reached("processed")

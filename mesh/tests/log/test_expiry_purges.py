@@ -91,7 +91,7 @@ async def test_a_failing_purge_delays_no_attestation_and_the_next_leader_complet
     purges.is_failing = True
     await edge.publish(DOORS, 1, time=1, until="broker")
     await mesh.until(lambda: purges.filters)
-    publisher = edge.share(mf.route("edge/door/faults", int, retention="20s"))
+    publisher = edge.bridge.share(mf.route("edge/door/faults", int, retention="20s"))
     await edge.publish(publisher.route, 2, time=2, until="broker")
     await mesh.until(lambda: not publisher.counters["unconfirmed"], within=15)
     assert "expired events are not removed" in str((await mesh.status()).problems)

@@ -56,7 +56,7 @@ async def usage_of(mesh: SimulatedMesh) -> StoreUsage:
 async def stored(mesh: SimulatedMesh, node: Node, r: Route[Any]) -> list[Any]:
     """Read a route from its first event."""
     events = collect(node, r)
-    bridge = await node.read(r, since="first").ready()
+    bridge = await node.bridge.read(r, since="first").ready()
     await mesh.until(lambda: bridge.counters["caught_up"])
     await bridge.close()
     return values(events)
@@ -85,8 +85,10 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
         assert state is not None
         return state.retention
 
-    await store(edge, edge.share(COUNTS.with_options(retention="forever", retention_bytes=MIB)), range(5))
-    await store(script, script.share(COUNTS.with_options(retention="2s", retention_events=1)), [5])
+    await store(
+        edge, edge.bridge.share(COUNTS.with_options(retention="forever", retention_bytes=MIB)), range(5)
+    )
+    await store(script, script.bridge.share(COUNTS.with_options(retention="2s", retention_events=1)), [5])
     assert "edge/line/counts is retained for ever, up to 256 MiB, and not for 2 s" in caplog.text
     with pytest.raises(WiringError, match="only by its retention"):
         await inside(script, parts_of(script).store.routes.log.trim(COUNTS, 2))
@@ -106,7 +108,7 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
     await mesh.command("route retention edge/line/counts --unpin")
     await inside(edge, log.declare(COUNTS, "at_least_once", Retention(60)))
     assert await retention() == Retention(60)
-    await edge.share(BLOBS.with_options(retention=None, latest=True)).ready()
+    await edge.bridge.share(BLOBS.with_options(retention=None, latest=True)).ready()
     assert (
         "holds state"
         in (await mesh.command("route retention edge/line/blobs --for 2s --yes", check=False)).err
@@ -134,16 +136,16 @@ async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated
     disk = disk_of(mesh)
     disk.capacity_bytes = 24 * MIB
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(BLOBS.with_options(retention="forever", retention_bytes=2**40))
+    shared = edge.bridge.share(BLOBS.with_options(retention="forever", retention_bytes=2**40))
     blobs = await fill_quota(edge, shared, MIB)
     blobs.append(b"last")
-    edge.graph.publish(BLOBS, blobs[-1])
+    edge.bridge.graph.publish(BLOBS, blobs[-1])
     await mesh.advance(10)
     assert 8 * MIB < disk.size_bytes < 11 * MIB
     assert not disk.reserved_bytes
     assert "the store is full for edge" in (await mesh.command("status", check=False)).out
 
-    other = office.share(OFFICE)
+    other = office.bridge.share(OFFICE)
     await store(office, other, [os.urandom(2 * MIB)])
     await confirmed(other)
     with pytest.raises(GrantDenied):
@@ -167,7 +169,7 @@ async def test_a_node_that_ignores_its_quota_loses_only_what_was_not_confirmed(
     disk = disk_of(mesh)
     disk.capacity_bytes = 32 * MIB
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(COUNTS)
+    shared = edge.bridge.share(COUNTS)
     await store(edge, shared, [1])
     await confirmed(shared)
     quota_bytes = (await usage_of(mesh)).nodes[0].limit_bytes
@@ -179,7 +181,7 @@ async def test_a_node_that_ignores_its_quota_loses_only_what_was_not_confirmed(
         await mesh.advance(0.2)
     await mesh.advance(10)
     assert quota_bytes < disk.size_bytes <= quota_bytes + 6 * MIB
-    await store(office, office.share(OFFICE), [os.urandom(2 * MIB)])
+    await store(office, office.bridge.share(OFFICE), [os.urandom(2 * MIB)])
 
     # The next leader counts the whole stream again, under a quota that allows nothing.
     await mesh.command("store quota edge 0B")
@@ -221,10 +223,10 @@ async def test_purge_and_retention_work_after_a_restart_on_a_fuller_disk(
     mesh = simulated_mesh
     disk = disk_of(mesh)
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(BLOBS)
+    shared = edge.bridge.share(BLOBS)
     await store(edge, shared, [os.urandom(6 * MIB)])
     await confirmed(shared)
-    other = office.share(OFFICE.with_options(retention="30s"))
+    other = office.bridge.share(OFFICE.with_options(retention="30s"))
     await store(office, other, [os.urandom(MIB)])
     await confirmed(other)
     await mesh.stop("edge")
@@ -260,7 +262,7 @@ async def test_a_member_with_its_replicas_gets_half_of_the_consumers_that_others
     await mesh.stop("guest")
     mesh.add_replicas("guest", "first", "second")
     guest, replica = await mesh.start("first", "second")
-    await store(edge, edge.share(COUNTS), [1])
+    await store(edge, edge.bridge.share(COUNTS), [1])
     held = [await open_consumer(node) for node in (guest, replica) * 5]
     with pytest.raises(WouldBlock, match="guest has exceeded its budget of 10 readers"):
         await open_consumer(guest)

@@ -190,9 +190,9 @@ async def test_only_the_window_that_reaches_before_the_start_is_tainted(
         start = datetime.fromtimestamp(time.time() - 0.5, UTC)
         await truck.publish(FLEET.of("truck-1"), litres, until="broker")
     output = mf.route("office/tank/sums", int)
-    office.graph.pipe(FLEET).window(width="4s", aggregate=mf.sum_()).map(int).into(output)
-    results = office.graph.stream(output)
-    office.read(FLEET, since="last" if since == "last" else start)
+    office.bridge.graph.pipe(FLEET).window(width="4s", aggregate=mf.sum_()).map(int).into(output)
+    results = office.bridge.graph.stream(output)
+    office.bridge.read(FLEET, since="last" if since == "last" else start)
     first = await anext(results)
     await truck.publish(FLEET.of("truck-1"), 4)
     got = [(event.value, "STATE_PARTIAL" in event.taints) for event in (first, await anext(results))]
@@ -226,8 +226,8 @@ async def test_events_that_never_reach_the_store_are_a_gap(
     mesh = simulated_mesh
     r = FLEET.of("truck-1")
     office, truck = await mesh.start(summing(FLEET, "2m"), "truck-1")
-    truck.share(r)
-    truck.graph.publish(r, 1)
+    truck.bridge.share(r)
+    truck.bridge.graph.publish(r, 1)
     await mesh.advance(10)
     if fault == "too large":
         with monkeypatch.context() as patch:
@@ -252,7 +252,9 @@ async def test_the_last_appended_events_are_a_gap_while_the_store_lacks_them(
     simulated_mesh: SimulatedMesh, fate: str, has_times: bool
 ) -> None:
     async def append(node: mf.Node, litres: int) -> None:
-        await node.append(COPIES, [(litres, {"time": time.time_ns() - 3600 * 10**9} if has_times else {})])
+        await node.bridge.append(
+            COPIES, [(litres, {"time": time.time_ns() - 3600 * 10**9} if has_times else {})]
+        )
         await mesh.advance(3)
 
     mesh = simulated_mesh
@@ -420,12 +422,12 @@ async def test_a_full_outbox_and_queue_reject_events_and_lose_none(
     monkeypatch.setattr("meshfold_mesh.log.options.SIZE_BYTES_MIN", 1)
     monkeypatch.setattr("meshfold_mesh.log.writing.sealing_queue.TAP_EVENTS_MAX", 4)
     office, truck = await mesh.start(summing(FLEET, "1m"), "truck-1")
-    truck.share(r, outbox_bytes=2000)
+    truck.bridge.share(r, outbox_bytes=2000)
     accepted = 0
     with mesh.disconnect("truck-1"):
         with contextlib.suppress(QueueFull):
             while accepted < 50:
-                truck.graph.publish(r, 1)
+                truck.bridge.graph.publish(r, 1)
                 accepted += 1
                 await mesh.advance(0.2)
         await mesh.stop(truck)

@@ -55,7 +55,7 @@ async def test_events_are_selected_by_their_own_times_also_if_they_were_stored_l
     assert not await lab.history(TRUCK, since=day(5))
     fleet = await lab.history(TRIPS, since=day(1), until=day(4))
     assert [(event.device, event.value.km) for event in fleet] == [("truck", 1), ("van", 2), ("truck", 3)]
-    assert lab.graph.latest(TRUCK) is None
+    assert lab.bridge.graph.latest(TRUCK) is None
 
     shares: list[float] = []
     exported = await lab.export(TRIPS, tmp_path / "all.arrow", progress=lambda _, share: shares.append(share))

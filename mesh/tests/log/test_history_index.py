@@ -49,9 +49,9 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def store(node: mf.Node, time: int, keys: list[str], size_bytes: int = 1000) -> None:
-    bridge = node.share(NOTES)
+    bridge = node.bridge.share(NOTES)
     values = [random.randbytes(size_bytes) for _ in keys]
-    node.graph.publish_many(NOTES, values, times=[time] * len(keys), keys=keys)
+    node.bridge.graph.publish_many(NOTES, values, times=[time] * len(keys), keys=keys)
     await bridge.reached("broker")
 
 
@@ -137,16 +137,16 @@ class RandomPlant:
         dice = self.dice
         node = self.mesh.node(name)
         assert node is not None
-        node.share(NOTES)
+        node.bridge.share(NOTES)
         start = dice.randrange(100)
         keys = dice.sample([None, *"abcdefghijk"], dice.choice((1, 2, 4, 8)))
         for _ in range(dice.randint(1, 8)):
             for _ in range(dice.randint(1, 5)):
                 self.published += 1
                 value = self.published.to_bytes(4)
-                node.graph.publish(NOTES, value, time=start + dice.randrange(8), key=dice.choice(keys))
+                node.bridge.graph.publish(NOTES, value, time=start + dice.randrange(8), key=dice.choice(keys))
             await self.mesh.advance(0.2)
-        await node.share(NOTES).reached("local")
+        await node.bridge.share(NOTES).reached("local")
 
     async def step(self) -> None:
         mesh = self.mesh

@@ -49,7 +49,7 @@ class Store:
     @property
     def delivered(self) -> int:
         """Events that reached the reader."""
-        return int(self.hub.read(SECRET).counters["delivered"])
+        return int(self.hub.bridge.read(SECRET).counters["delivered"])
 
     def rejected(self) -> dict[str, int]:
         """Refusals by reason."""
@@ -87,14 +87,14 @@ class Store:
         """Publish one frame at a time, each handled before the next."""
         for number in range(count):
             wanted = self.delivered + 1
-            self.edge.graph.publish(SECRET, f"honest {wanted} {number}")
+            self.edge.bridge.graph.publish(SECRET, f"honest {wanted} {number}")
             await until(lambda wanted=wanted: self.delivered >= wanted)
 
     async def unharmed(self, delivered: int) -> None:
         """So many were delivered, none lost, and the next one arrives."""
         assert self.delivered == delivered
         await self.say(1)
-        counters = self.hub.read(SECRET).counters
+        counters = self.hub.bridge.read(SECRET).counters
         assert (counters["delivered"], counters["dropped"]) == (delivered + 1, {})
 
 
@@ -109,8 +109,8 @@ async def storing(mesh: LocalMesh, folder: Path, more: str = "") -> AsyncIterato
         thief = await nats.connect(url)
         try:
             async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-                await edge.share(SECRET, express=True).ready(WAIT_S)
-                await hub.read(SECRET).ready(WAIT_S)
+                await edge.bridge.share(SECRET, express=True).ready(WAIT_S)
+                await hub.bridge.read(SECRET).ready(WAIT_S)
                 yield Store(hub, edge, thief)
         finally:
             await thief.close()

@@ -53,7 +53,7 @@ async def test_events_under_invented_keys_become_dead_letters(simulated_mesh: Si
     mesh = simulated_mesh
     _, office = await mesh.start(("edge", forger), "office")
     edge = await mesh.restart("edge", lambda node, stop: asyncio.sleep(0))
-    await store(edge, edge.share(COUNTS), [7])
+    await store(edge, edge.bridge.share(COUNTS), [7])
 
     saved: list[int] = []
     handler = office.on(COUNTS, name="save")(saved.append)
@@ -64,7 +64,7 @@ async def test_events_under_invented_keys_become_dead_letters(simulated_mesh: Si
     # An epoch that was invented is readable once it exists.
     await mesh.command("key rotate '>'")
     await mesh.advance(1)
-    await store(edge, edge.share(COUNTS), [8])
+    await store(edge, edge.bridge.share(COUNTS), [8])
     await mesh.until(lambda: saved == [7, 8], within=5)
 
 

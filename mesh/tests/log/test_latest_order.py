@@ -40,7 +40,7 @@ async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: 
     readers = [(node, route) for node in (*panels, kiln) for route in (RETAINED, COMPACTED, BOTH)]
     received = [collect(node, route) for node, route in readers]
     for node, route in readers:
-        await node.read(route, latest=True).ready()
+        await node.bridge.read(route, latest=True).ready()
     expected: dict[str, int] = {}
     for phase in range(4):
         outages = [mesh.disconnect(panel.name) for panel in chance.sample(panels, phase % 3)]
@@ -54,7 +54,7 @@ async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: 
             outage.end()
             await mesh.advance(20)
         for node, route in readers:
-            assert values_of(node.graph.latest_by_key(route)) == expected, (phase, node.name, route)
+            assert values_of(node.bridge.graph.latest_by_key(route)) == expected, (phase, node.name, route)
             assert values_of(await node.latest(route)) == expected
 
     for events in received:
@@ -63,8 +63,8 @@ async def test_no_upload_sets_a_value_back(simulated_mesh: SimulatedMesh, seed: 
             assert values == sorted(values)
     office = await mesh.start("office")
     for route in RETAINED, COMPACTED, BOTH:
-        await office.read(route, latest=True).ready()
-        assert values_of(office.graph.latest_by_key(route)) == expected
+        await office.bridge.read(route, latest=True).ready()
+        assert values_of(office.bridge.graph.latest_by_key(route)) == expected
 
 
 async def test_the_correction_of_an_old_window_is_not_the_latest_value(simulated_mesh: SimulatedMesh) -> None:
@@ -72,7 +72,7 @@ async def test_the_correction_of_an_old_window_is_not_the_latest_value(simulated
     sums = mf.route("plant/kiln/sums", int, retention="7d")
     kiln.pipe(RETAINED).window(width="1m", aggregate=mf.sum_(), grace="3m").into(sums, name="sums")
     finals = collect(running, sums)
-    running.read(sums, latest=True)
+    running.bridge.read(sums, latest=True)
     start = (time.time_ns() // MINUTE - 9) * MINUTE
 
     async def publish(*readings: tuple[int, int]) -> None:
@@ -81,12 +81,16 @@ async def test_the_correction_of_an_old_window_is_not_the_latest_value(simulated
             await simulated_mesh.advance(3)
 
     await publish((0, 100), (1, 200), (2, 300), (3, 400), (0, 1))
-    await new.read(sums, latest=True).ready()
-    for latest in running.graph.latest_by_key(sums), new.graph.latest_by_key(sums), await new.latest(sums):
+    await new.bridge.read(sums, latest=True).ready()
+    for latest in (
+        running.bridge.graph.latest_by_key(sums),
+        new.bridge.graph.latest_by_key(sums),
+        await new.latest(sums),
+    ):
         assert values_of(latest) == {None: 300}
     await publish((4, 500))
     assert [event.value for event in finals] == [101]
-    assert values_of(running.graph.latest_by_key(sums)) == {None: 400}
+    assert values_of(running.bridge.graph.latest_by_key(sums)) == {None: 400}
 
 
 async def test_a_fleet_has_the_latest_values_of_devices_that_are_offline(
@@ -121,7 +125,7 @@ async def test_events_expire_and_the_latest_values_stay(simulated_mesh: Simulate
 
     async def write(key: str, value: int) -> None:
         if writer == "append":
-            await kiln.append(BOTH, [(value, {"key": key})])
+            await kiln.bridge.append(BOTH, [(value, {"key": key})])
         else:
             await kiln.publish(BOTH if writer == "publish" else RETAINED, value, key=key)
         await mesh.advance(5)
@@ -159,7 +163,7 @@ async def test_a_reader_finds_the_values_through_the_index(simulated_mesh: Simul
     await mesh.advance(20)
     before_bytes = mesh.network_bytes("office")
     events = collect(office, images)
-    await office.read(images, latest=True).ready()
+    await office.bridge.read(images, latest=True).ready()
     await first.publish(images, b"new", key="busy", until="broker")
     await mesh.advance(2)
     assert [event.value[:3] for event in events] == [b"old", bytes([59]) * 3, b"new"]

@@ -25,7 +25,7 @@ async def test_a_route_with_a_linger_is_stored_in_few_entries_beside_a_prompt_on
     simulated_mesh: SimulatedMesh,
 ) -> None:
     tank, office = await simulated_mesh.start("tank", "office")
-    shared = await tank.share(LINGERING).ready(WAIT_S)
+    shared = await tank.bridge.share(LINGERING).ready(WAIT_S)
     for number in range(25):
         await tank.publish(LINGERING, number)
         await tank.publish(LEVEL, number)
@@ -44,9 +44,9 @@ async def test_only_a_busy_route_lingers(
     simulated_mesh: SimulatedMesh, pause_s: float, entries_max: int
 ) -> None:
     tank = await simulated_mesh.start("tank")
-    shared = await tank.share(LEVEL).ready(WAIT_S)
+    shared = await tank.bridge.share(LEVEL).ready(WAIT_S)
     for number in range(200):
-        tank.graph.publish(LEVEL, number)
+        tank.bridge.graph.publish(LEVEL, number)
         await asyncio.sleep(pause_s)
     await shared.reached("broker", WAIT_S)
     assert entries_max // 2 < shared.counters["entries"] <= entries_max
@@ -82,12 +82,12 @@ async def test_a_late_notice_of_an_earlier_event_does_not_make_a_waiter_sit_out_
     stored = asyncio.Event()
 
     async def tank(node: Node, stop: asyncio.Event) -> None:
-        shared = await node.share(LINGERING).ready(WAIT_S)
+        shared = await node.bridge.share(LINGERING).ready(WAIT_S)
         # As if another thread published: the event loop learns of each event in its next step.
         monkeypatch.setattr("meshfold_mesh.log.writing.outgoing.is_running_loop", lambda _: False)
-        node.graph.publish(LINGERING, 0)
+        node.bridge.graph.publish(LINGERING, 0)
         first = shared.reached("broker", 1)
-        node.graph.publish(LINGERING, 1)
+        node.bridge.graph.publish(LINGERING, 1)
         second = shared.reached("broker", 1)
         await first
         await second

@@ -149,11 +149,11 @@ async def test_a_reset_and_a_seek_rebuild_the_state_from_it(mesh: SimulatedMesh)
 
 async def test_history_selects_by_key_and_time_in_indexed_blocks(mesh: SimulatedMesh) -> None:
     edge = await mesh.start("edge")
-    edge.share(RAW)
+    edge.bridge.share(RAW)
     start_ns = (await edge.publish(RAW, -1)).time
     for part in range(12):
         for number in range(500 * part, 500 * part + 500):
-            edge.graph.publish(RAW, number, key=f"tag-{number // 100}", time=start_ns + number)
+            edge.bridge.graph.publish(RAW, number, key=f"tag-{number // 100}", time=start_ns + number)
         await mesh.advance(2)
     edge = await mesh.restart("edge")
     assert await values(edge, RAW, key="tag-7") == list(range(700, 800))

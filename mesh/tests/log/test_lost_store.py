@@ -151,7 +151,7 @@ async def test_lost_values_of_a_latest_route_are_reported(simulated_mesh: Simula
     await mesh.advance("10s")
     (problem,) = await losses(mesh)
     assert f"latest values of {route.text}" in problem
-    (await mesh.start("meter")).share(route)
+    (await mesh.start("meter")).bridge.share(route)
     await mesh.advance("10s")
     assert not await losses(mesh)
 
@@ -208,8 +208,8 @@ async def test_a_join_of_refilled_events_is_tainted_and_reported(
     early, bills, copies = (mf.route(f"office/power/{name}", int, retention="7d") for name in "abc")
     meter, office = await mesh.start("meter", "office")
     office.pipe(ENERGY).join_latest(prices, combine=max).into(early, name="early")
-    meter.share(prices)
-    meter.share(ENERGY)
+    meter.bridge.share(prices)
+    meter.bridge.share(ENERGY)
     await mesh.advance("15s")
     for number in range(5):
         await publish(meter, [number], prices)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: str = "7d") -> Publisher:
     edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS.with_options(retention=retention))
+    bridge = edge.bridge.share(COUNTS.with_options(retention=retention))
     for number in numbers:
         await store(edge, bridge, [number])
     return bridge
@@ -95,7 +95,7 @@ async def test_expired_events_that_a_restarted_producer_stores_again_are_not_mis
 async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(COUNTS.with_options(retention="1m"))
+    shared = edge.bridge.share(COUNTS.with_options(retention="1m"))
     await store(edge, shared, range(5))
     await mesh.advance(90)
     await store(edge, shared, [5])

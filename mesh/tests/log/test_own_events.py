@@ -80,9 +80,9 @@ async def test_events_of_an_earlier_run_are_not_stored_again_when_they_are_read(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     async def observing_meter(node: mf.Node, stop: asyncio.Event) -> None:
-        node.share(READINGS)
-        node.graph.observe(READINGS, lambda event: seen.append(event.value))
-        node.read(READINGS)
+        node.bridge.share(READINGS)
+        node.bridge.graph.observe(READINGS, lambda event: seen.append(event.value))
+        node.bridge.read(READINGS)
 
     seen: list[int] = []
     mesh = simulated_mesh

@@ -94,7 +94,7 @@ async def test_an_outbox_that_needs_room_keeps_the_rows_that_no_voter_has_confir
     mesh = simulated_mesh
     photos = mf.route("meter/line/photos", bytes, retention="1d")
     meter = await mesh.start("meter")
-    shared = await meter.share(photos, outbox_bytes=2**20).ready()
+    shared = await meter.bridge.share(photos, outbox_bytes=2**20).ready()
     await mesh.advance(5)
     mesh.kill("hub")
     # They fill the outbox beyond the level at which it evicts rows.
@@ -123,7 +123,7 @@ async def test_a_nearly_full_outbox_refills_events_that_are_lost_as_soon_as_they
     mesh = simulated_mesh
     photos = mf.route("meter/line/photos", bytes, retention="1d")
     meter = await mesh.start("meter")
-    shared = await meter.share(photos, outbox_bytes=2**20).ready()
+    shared = await meter.bridge.share(photos, outbox_bytes=2**20).ready()
     await mesh.advance(idle_s)
     synced_s = mesh.elapsed_s
     published = [mesh.random.randbytes(100_000) for _ in range(10)]
@@ -151,7 +151,7 @@ async def test_a_run_that_begins_with_an_emptied_outbox_sends_its_events(
     seen: list[int] = []
     meter, office = await mesh.start("meter", "office")
     office.on(brief, name="save")(seen.append)
-    shared = await meter.share(brief).ready()
+    shared = await meter.bridge.share(brief).ready()
     for number in range(3):
         await meter.publish(brief, number, until="broker")
     await mesh.until(lambda: not shared.counters["outbox_bytes"])

@@ -121,7 +121,7 @@ async def test_the_producers_of_append_belong_to_their_node_or_their_token(
 
     async def append(node: mf.Node, value: int, sequence: int, *, as_token: bool = False) -> None:
         principal = await node.tokens.authenticate(secret) if as_token else None
-        await node.append(ALARMS, [(value, {})], producer="p", sequence=sequence, principal=principal)
+        await node.bridge.append(ALARMS, [(value, {})], producer="p", sequence=sequence, principal=principal)
 
     await append(one, 1, 1)
     await append(two, 2, 1)
@@ -143,7 +143,7 @@ async def test_a_snapshot_cannot_include_the_future_events_of_another_writer(
 ) -> None:
     mesh = simulated_mesh
     honest, device, pager = await mesh.start("ctl-1", "device-1", "pager")
-    await pager.read(STATES).ready()
+    await pager.bridge.read(STATES).ready()
     first = await honest.publish(STATES, 1, key="k", until="broker")
     await mesh.advance("10s")
     await store_false_snapshot(device, STATES)
@@ -157,7 +157,7 @@ async def test_a_snapshot_cannot_include_the_future_events_of_another_writer(
     for value in (2, 3):
         await honest.publish(STATES, value, key="k", until="broker")
         await mesh.advance("5s")
-        assert pager.graph.latest_by_key(STATES)["k"].value == value
+        assert pager.bridge.graph.latest_by_key(STATES)["k"].value == value
         assert (await pager.latest(STATES))["k"].value == value
         honest = await mesh.restart("ctl-1")
 

@@ -113,8 +113,8 @@ async def test_an_unsent_report_delays_nobody(simulated_mesh: SimulatedMesh) -> 
     await simulated_mesh.advance(5.9)
     with simulated_mesh.disconnect(edge):
         await simulated_mesh.advance(20)
-        await edge.share(LITRES).reached("broker", 1)
-        assert edge.share(LITRES).counters["unsent"] == 0
+        await edge.bridge.share(LITRES).reached("broker", 1)
+        assert edge.bridge.share(LITRES).counters["unsent"] == 0
 
 
 @pytest.mark.soak_variants
@@ -130,7 +130,7 @@ async def test_a_restarted_node_goes_on_reporting_until_the_route_is_purged(
     await mesh.advance(30)
     edge = await mesh.restart("edge")
     if shares:
-        edge.share(LITRES)
+        edge.bridge.share(LITRES)
     await mesh.until(lambda: sums == [7], within=10)
 
     await mesh.stop("office")
@@ -146,10 +146,10 @@ async def test_a_restarted_node_goes_on_reporting_until_the_route_is_purged(
 async def test_a_window_in_the_graph_of_a_reader_gets_the_reports(simulated_mesh: SimulatedMesh) -> None:
     edge, office = await simulated_mesh.start("edge", "office")
     sums = mf.route("office/tank/sums", int)
-    office.graph.pipe(LITRES).window(width="10s", aggregate=mf.sum_()).into(sums)
+    office.bridge.graph.pipe(LITRES).window(width="10s", aggregate=mf.sum_()).into(sums)
     values: list[int] = []
-    office.graph.observe(sums, lambda event: values.append(event.value))
-    office.read(LITRES)
+    office.bridge.graph.observe(sums, lambda event: values.append(event.value))
+    office.bridge.read(LITRES)
     await edge.publish(LITRES, 3)
     await simulated_mesh.until(lambda: values == [3], within=90)
 
@@ -223,8 +223,8 @@ async def test_an_appended_event_without_a_time_holds_no_result_back(simulated_m
     _, sums = await start_sums(mesh, "office")
     await mesh.advance(10 - time.time() % 10)
     await edge.publish(LITRES, 1)
-    await edge.append(LITRES, [(2, {})])
-    await edge.append(LITRES, [(4, {})], producer="one request", sequence=1)
+    await edge.bridge.append(LITRES, [(2, {})])
+    await edge.bridge.append(LITRES, [(4, {})], producer="one request", sequence=1)
     await mesh.until(lambda: sums == [7], within=90)
 
 

@@ -39,7 +39,7 @@ async def write(edge: Node, *items: int | bytes) -> None:
 
 
 async def _write(edge: Node, items: tuple[int | bytes, ...]) -> None:
-    shared = edge.share(COUNTS)
+    shared = edge.bridge.share(COUNTS)
     await shared.reached("local")
     durable = parts_of(edge).store.routes
     share = durable.shared(COUNTS.address)
@@ -50,7 +50,7 @@ async def _write(edge: Node, items: tuple[int | bytes, ...]) -> None:
             durable.committer.wake()
             await share.writer.wait_until_written()
         else:
-            edge.graph.publish(COUNTS, item, time=time.time_ns() + item * 10**9)
+            edge.bridge.graph.publish(COUNTS, item, time=time.time_ns() + item * 10**9)
             await shared.reached("local")
 
 
@@ -95,7 +95,7 @@ async def test_a_reader_gets_each_report_once_and_in_order(
     offset = ReaderOffset()
     batches = await read(node, offset)
     assert contents(batches) == [b"a", 1, b"b", 2, 3, large]
-    assert {batch.producer for batch in batches} == {edge.graph.producer}
+    assert {batch.producer for batch in batches} == {edge.bridge.graph.producer}
     assert [seen.ranges for seen in offset.sources.values()] == [[(1, 3)]]
     assert contents(await read(node, ReaderOffset(), progress=False)) == [1, 2, 3]
 

@@ -55,7 +55,7 @@ async def test_a_producer_that_begins_to_wait_is_acknowledged(
     await simulated_mesh.advance(5)
     assert values == [0, 1]
     with simulated_mesh.disconnect("reader"):
-        processed = asyncio.ensure_future(sensor.share(COUNTS).reached("processed", 60))
+        processed = asyncio.ensure_future(sensor.bridge.share(COUNTS).reached("processed", 60))
         await simulated_mesh.advance(outage_s)
         assert not processed.done()
     await asyncio.wait_for(processed, 1 + outage_s)
@@ -80,7 +80,7 @@ async def test_a_consumer_that_stops_during_a_pause_acknowledges_first(simulated
     await sensor.publish(COUNTS, 1)
     await simulated_mesh.advance(3)
     await simulated_mesh.stop("reader")
-    await sensor.share(COUNTS).reached("processed", 1)
+    await sensor.bridge.share(COUNTS).reached("processed", 1)
 
 
 @pytest.mark.parametrize("shreddable", [False, True])
@@ -105,10 +105,10 @@ async def test_a_consumer_that_restarted_during_a_pause_acknowledges(
     simulated_mesh.kill("reader")
     if waits_first:
         with pytest.raises(TransportTimeout, match="no consumer has acknowledged"):
-            await sensor.share(COUNTS).reached("processed", 1)
+            await sensor.bridge.share(COUNTS).reached("processed", 1)
     await simulated_mesh.restart("reader")
     await simulated_mesh.advance(2)
-    await sensor.share(COUNTS).reached("processed", 10)
+    await sensor.bridge.share(COUNTS).reached("processed", 10)
 
 
 @pytest.mark.parametrize("is_local", [False, True])
@@ -118,9 +118,9 @@ async def test_a_pipeline_takes_a_postponed_checkpoint_when_a_producer_begins_to
     sensor = await simulated_mesh.start("sensor")
     reader = sensor if is_local else await simulated_mesh.start("reader")
     sums = mf.route(f"{reader.name}/line/sum", int, retention="7d")
-    shared = sensor.share(COUNTS)
+    shared = sensor.bridge.share(COUNTS)
     reader.pipe(COUNTS).key_by(mf.value).window(width="1h", aggregate=mf.sum_()).into(sums)
     for _ in range(3):
-        sensor.graph.publish_many(COUNTS, list(range(1000)))
+        sensor.bridge.graph.publish_many(COUNTS, list(range(1000)))
         await simulated_mesh.advance(4)
         await shared.reached("processed", 30)

@@ -158,7 +158,7 @@ async def test_the_voters_neither_parse_nor_compare_a_large_schema(mesh: Simulat
 
     async def share(path: str, descriptor: dict[str, Any]) -> object:
         route = mf.route(path, mf.Schema.from_descriptor(descriptor), retention="1d")
-        await guest.share(route).ready()
+        await guest.bridge.share(route).ready()
         state = (await guest.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
         return state and state.schema
 

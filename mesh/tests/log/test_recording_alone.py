@@ -29,9 +29,9 @@ MARKER = b"a secret of the line"
 
 
 async def record(node: Node, numbers: list[int]) -> Publisher:
-    bridge = await node.share(COUNTS).ready(1)
+    bridge = await node.bridge.share(COUNTS).ready(1)
     for number in numbers:
-        node.graph.publish(COUNTS, number)
+        node.bridge.graph.publish(COUNTS, number)
         await bridge.reached("local", 1)
     return bridge
 
@@ -61,13 +61,13 @@ async def test_a_node_starts_without_a_broker_and_every_kind_of_bridge_begins_la
     assert mesh.elapsed_s - began_s < 3
     await record(edge, [1, 2])
     large = MARKER * 100_000
-    shared = edge.share(BLOBS)
-    edge.graph.publish(BLOBS, large)
+    shared = edge.bridge.share(BLOBS)
+    edge.bridge.graph.publish(BLOBS, large)
     await shared.reached("local", 1)
     with pytest.raises(TransportTimeout, match="buffered on disk"):
         await shared.reached("broker", 1)
     with pytest.raises(GrantDenied):
-        edge.share(ORDERS.with_options(retention="7d"))
+        edge.bridge.share(ORDERS.with_options(retention="7d"))
     assert "started offline" in "".join(parts_of(edge).diagnostics.problems.lines())
     assert not any(MARKER in path.read_bytes() for path in mesh.folder("edge").glob("durable*"))
 
@@ -75,19 +75,19 @@ async def test_a_node_starts_without_a_broker_and_every_kind_of_bridge_begins_la
     mesh.kill("edge")
     edge = await mesh.restart("edge")
     await record(edge, [3])
-    edge.share(BLOBS)
-    await edge.share(LIVE).ready(1)
+    edge.bridge.share(BLOBS)
+    await edge.bridge.share(LIVE).ready(1)
     orders = collect(edge, ORDERS)
-    reading = edge.read(ORDERS)
+    reading = edge.bridge.read(ORDERS)
     await mesh.restart("broker")
-    office.read(COUNTS)
-    office.read(BLOBS)
+    office.bridge.read(COUNTS)
+    office.bridge.read(BLOBS)
     await mesh.until(lambda: len(counts) == 3 and blobs)
     assert values(counts) == [1, 2, 3] and values(blobs) == [large]
     assert [event.seq for event in counts] == [1, 2, 1]
-    office.share(ORDERS)
+    office.bridge.share(ORDERS)
     await reading.ready(30)
-    office.graph.publish(ORDERS, 7)
+    office.bridge.graph.publish(ORDERS, 7)
     await mesh.until(lambda: orders)
     await mesh.advance(5)
     assert not (await mesh.status()).problems
@@ -106,7 +106,7 @@ async def test_without_a_voter_the_grace_period_limits_only_sending(simulated_me
     assert bridge.counters["unsent"] == 2
     hub = await mesh.start("hub")
     counts = collect(hub)
-    hub.read(COUNTS, since="first")
+    hub.bridge.read(COUNTS, since="first")
     await mesh.until(lambda: len(counts) == 3)
     assert values(counts) == [1, 2, 3]
 
@@ -139,7 +139,7 @@ async def test_runs_whose_clock_is_behind_are_not_taken_for_earlier_ones(
     mesh = simulated_mesh
     _, office = await mesh.start("edge", "office")
     counts = collect(office)
-    office.read(COUNTS)
+    office.bridge.read(COUNTS)
     numbers = list(range(RUNS_MAX + 3))
     with mesh.disconnect("edge"):
         for number in numbers:

@@ -21,27 +21,27 @@ LINGERING: Route[Any] = COUNTS.with_options(linger="1m")
 
 async def test_the_events_of_a_minute_share_one_entry(simulated_mesh: SimulatedMesh) -> None:
     edge = await simulated_mesh.start("edge")
-    shared = await edge.share(LINGERING).ready()
+    shared = await edge.bridge.share(LINGERING).ready()
     for number in range(150):
-        edge.graph.publish(LINGERING, number)
+        edge.bridge.graph.publish(LINGERING, number)
         await asyncio.sleep(1.001)
     assert (shared.counters["entries"], shared.counters["pending"]) == (2, 30)
     await shared.close()
     reader = await simulated_mesh.start("reader")
     events = collect(reader)
-    reader.read(COUNTS, since="first")
+    reader.bridge.read(COUNTS, since="first")
     await eventually(lambda: values(events) == list(range(150)))
 
 
 async def test_waiting_for_an_event_and_a_full_frame_end_the_linger(simulated_mesh: SimulatedMesh) -> None:
     edge = await simulated_mesh.start("edge")
-    shared = await edge.share(LINGERING).ready()
-    edge.graph.publish(LINGERING, 0)
+    shared = await edge.bridge.share(LINGERING).ready()
+    edge.bridge.graph.publish(LINGERING, 0)
     await shared.reached("broker", 5)
-    edge.graph.publish(LINGERING, 1)
+    edge.bridge.graph.publish(LINGERING, 1)
     await asyncio.sleep(5)
     assert shared.counters["pending"] == 1
-    edge.graph.publish_many(LINGERING, range(FRAME_EVENTS_MAX))
+    edge.bridge.graph.publish_many(LINGERING, range(FRAME_EVENTS_MAX))
     await asyncio.sleep(5)
     assert shared.counters["pending"] == 0
 

@@ -30,7 +30,7 @@ async def test_a_new_schema_is_rejected_until_the_events_of_an_old_one_have_expi
 
     async def store(version: int) -> None:
         route, value = orders(version)
-        await shop.append(route, [(value, {})])
+        await shop.bridge.append(route, [(value, {})])
 
     await store(1)
     await store(2)
@@ -48,8 +48,8 @@ async def test_a_schema_without_events_is_evicted_before_one_that_has_some(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     shop, first = await simulated_mesh.start("shop"), orders(1)
-    await shop.append(first[0], [(first[1], {})])
+    await shop.bridge.append(first[0], [(first[1], {})])
     for version in (2, 3, 4):
-        await shop.append(orders(version)[0], [])
+        await shop.bridge.append(orders(version)[0], [])
     query = SchemaQuery(first[0].address, first[0].schema.id)
     assert (await shop.admin.query(DURABLE_SCHEMA, query)).description == first[0].schema.description

@@ -57,8 +57,8 @@ async def four_handlers(node: Node, got: Callable[[bytes], object]) -> None:
 
 
 async def observer(node: Node, got: Callable[[bytes], object]) -> None:
-    node.graph.observe(BLOBS[0], lambda event: got(event.value))
-    node.read(BLOBS[0])
+    node.bridge.graph.observe(BLOBS[0], lambda event: got(event.value))
+    node.bridge.read(BLOBS[0])
 
 
 def _keep(got: Callable[[bytes], object]) -> Callable[[bytes], bytes]:
@@ -112,8 +112,8 @@ async def queue(node: Node, got: Callable[[bytes], object]) -> None:
 
 
 async def stream(node: Node, got: Callable[[bytes], object]) -> None:
-    events = node.graph.stream(BLOBS[0])
-    node.read(BLOBS[0])
+    events = node.bridge.graph.stream(BLOBS[0])
+    node.bridge.read(BLOBS[0])
     async for event in events:
         got(event.value)
 
@@ -156,10 +156,10 @@ class Office:
         for number in range(size_bytes // entry_bytes):
             route = routes[number % len(routes)]
             if route.text not in self._bridges:
-                self._bridges[route.text] = self.plant.share(route)
+                self._bridges[route.text] = self.plant.bridge.share(route)
             values = [random.randbytes(EVENT_BYTES) for _ in range(entry_bytes // EVENT_BYTES)]
             self.sent.update(values)
-            self.plant.graph.publish_many(route, values)
+            self.plant.bridge.graph.publish_many(route, values)
             await self._bridges[route.text].reached("broker")
 
     @contextlib.contextmanager
@@ -247,7 +247,7 @@ async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
     ]
     await office.store(seconds * bytes_per_s, entry_bytes, BLOBS if reader is four_handlers else BLOBS[:1])
     with office.connection(bytes_per_s):
-        office.read(reader)
+        office.bridge.read(reader)
         await office.has_all(3 * seconds)
     # It reads back its commits, too.
     useful_bytes = office.received_bytes if has_commits else office.sent_bytes
@@ -265,7 +265,7 @@ async def test_a_queue_that_stores_its_inputs_again_gets_through_a_backlog(
     """An event crosses the connection in a commit as well, and one commit is in flight at a time."""
     await office.store(8 * bytes_per_s if bytes_per_s == KBIT_256 else 3 * bytes_per_s, entry_bytes)
     with office.connection(bytes_per_s):
-        office.read(reader)
+        office.bridge.read(reader)
         await office.has_all(150)
     record_property("utilisation", round(office.received_bytes / office.elapsed_s / bytes_per_s, 2))
     record_property("goodput", round(office.sent_bytes / office.elapsed_s / bytes_per_s, 2))
@@ -277,9 +277,9 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
 
     An output is ten times as large as its input.
     """
-    bridge = office.plant.share(COUNTS)
+    bridge = office.plant.bridge.share(COUNTS)
     for first in range(0, events, 500):
-        office.plant.graph.publish_many(COUNTS, list(range(first, first + 500)))
+        office.plant.bridge.graph.publish_many(COUNTS, list(range(first, first + 500)))
         await bridge.reached("broker")
     got: set[int] = set()
 
@@ -300,7 +300,7 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
                 keep(job.value)
                 job.ack()
 
-    office.read(work)
+    office.bridge.read(work)
     return got
 
 
@@ -364,7 +364,7 @@ async def test_a_failover_pipeline_restores_its_state_over_a_slow_connection(
     await office.mesh.stop("first")
     await office.store(EVENT_BYTES, EVENT_BYTES)
     with office.connection(MBIT_2):
-        office.read(second)
+        office.bridge.read(second)
         await office.has_all(60)
     record_property("utilisation", round(office.received_bytes / office.elapsed_s / MBIT_2, 2))
     assert office.received_bytes > office.sent_bytes
@@ -394,7 +394,7 @@ async def test_a_link_exports_a_backlog_over_a_slow_connection_to_its_broker(
 async def test_readers_share_a_connection_and_no_query_waits_for_two_entries(office: Office) -> None:
     await office.store(16 * 64 * KIB, routes=BLOBS)
     with office.connection(KBIT_256):
-        office.read(four_handlers)
+        office.bridge.read(four_handlers)
         assert await office.slowest_query_s(lambda: office.got == office.sent or office.elapsed_s > 60) < 4
     assert office.got == office.sent
 
@@ -402,7 +402,7 @@ async def test_readers_share_a_connection_and_no_query_waits_for_two_entries(off
 async def test_a_reader_adapts_when_the_rate_drops(office: Office) -> None:
     await office.store(3 * MBIT_16)
     with office.connection(MBIT_16):
-        office.read(handler)
+        office.bridge.read(handler)
         await office.mesh.until(lambda: office.received_bytes > 2 * MBIT_16)
         left_bytes = office.sent_bytes - office.received_bytes
         with office.mesh.bandwidth("office", KBIT_256):
@@ -418,7 +418,7 @@ async def test_an_entry_that_takes_longer_than_every_timeout_arrives_once(
 ) -> None:
     await office.store(3 * entry_bytes, entry_bytes)
     with office.connection(bytes_per_s):
-        office.read(handler)
+        office.bridge.read(handler)
         await office.has_all(120)
     assert office.received_bytes < 3.5 * entry_bytes
     assert not office.counter("disconnected")
@@ -426,7 +426,7 @@ async def test_an_entry_that_takes_longer_than_every_timeout_arrives_once(
 
 async def test_a_live_reader_that_falls_behind_changes_to_pulling(office: Office) -> None:
     await office.store(EVENT_BYTES, EVENT_BYTES)
-    office.read(handler)
+    office.bridge.read(handler)
     await office.has_all(5)
     with office.connection(MBIT_2):
         office.begin()
@@ -440,7 +440,7 @@ async def test_a_live_reader_that_falls_behind_changes_to_pulling(office: Office
 
 async def test_a_reader_that_has_caught_up_needs_no_voter(office: Office) -> None:
     await office.store(8 * 64 * KIB)
-    office.read(handler)
+    office.bridge.read(handler)
     await office.has_all(5)
     office.mesh.kill("hub")
     await office.store(8 * 64 * KIB)
@@ -451,7 +451,7 @@ async def test_a_reader_that_has_caught_up_needs_no_voter(office: Office) -> Non
 async def test_another_voter_pulls_when_one_is_cut_off(office: Office) -> None:
     await office.store(12 * MBIT_2)
     with office.connection(MBIT_2):
-        office.read(handler)
+        office.bridge.read(handler)
         await office.mesh.until(lambda: office.got)
         with office.mesh.disconnect(parts_of(office.node).voter_client._next().name):
             await office.has_all(30)
@@ -468,7 +468,7 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
 
     await office.store(64 * KIB)
     monkeypatch.setattr(parts_of(office.node).store.routes.log.downlink, "pull", withhold)
-    office.read(handler)
+    office.bridge.read(handler)
     await office.mesh.until(lambda: queries)
     thief = parts_of(office.plant)
     stolen: list[Message] = []
@@ -494,7 +494,7 @@ async def test_an_outbox_with_a_backlog_uses_most_of_a_slow_connection(
     office: Office, record_property: Record, bytes_per_s: int, routes: int
 ) -> None:
     size_bytes = (40 if bytes_per_s == KBIT_256 else 20) * bytes_per_s
-    bridges = [await office.node.share(route).ready() for route in BLOBS[:routes]]
+    bridges = [await office.node.bridge.share(route).ready() for route in BLOBS[:routes]]
 
     def is_stored() -> bool:
         return not any(bridge.counters["unsent"] for bridge in bridges)
@@ -502,7 +502,7 @@ async def test_an_outbox_with_a_backlog_uses_most_of_a_slow_connection(
     with office.connection(bytes_per_s):
         office.begin()
         for number in range(size_bytes // (16 * KIB)):
-            office.node.graph.publish(BLOBS[number % routes], random.randbytes(16 * KIB))
+            office.node.bridge.graph.publish(BLOBS[number % routes], random.randbytes(16 * KIB))
             await bridges[number % routes].reached("local")
         slowest_s = await office.slowest_query_s(lambda: is_stored() or office.elapsed_s > 120)
     utilisation = size_bytes / office.elapsed_s / bytes_per_s

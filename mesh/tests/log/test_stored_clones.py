@@ -13,8 +13,8 @@ pytestmark = pytest.mark.slow
 
 
 def publish(node: Node, number: int) -> None:
-    node.share(COUNTS)
-    node.graph.publish(COUNTS, number)
+    node.bridge.share(COUNTS)
+    node.bridge.graph.publish(COUNTS, number)
 
 
 async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_stored_routes(
@@ -23,8 +23,8 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
     counts = collect(office)
-    office.read(COUNTS)
-    await store(edge, edge.share(COUNTS), [0])
+    office.bridge.read(COUNTS)
+    await store(edge, edge.bridge.share(COUNTS), [0])
     await mesh.stop("edge")
     for name in ("second", "third"):
         mesh.clone("edge", name)
@@ -32,7 +32,7 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
     # A copy that has started later stores before the clone is noticed.
     with mesh.pause("edge"):
         second = await mesh.start("second")
-        await store(second, second.share(COUNTS), [1])
+        await store(second, second.bridge.share(COUNTS), [1])
         await mesh.advance(1)
     await mesh.advance(2)
     third = await mesh.start("third")
@@ -52,7 +52,7 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
         publish(copy, 20 + number)
     await mesh.advance(10)
     assert values(counts) == [0, 1, 10, 20]
-    await mesh.until(lambda: edge.share(COUNTS).counters["unconfirmed"] == 0)
+    await mesh.until(lambda: edge.bridge.share(COUNTS).counters["unconfirmed"] == 0)
 
     # The voter forgets what it has heard, and the copy stays refused.
     # What was stored before the decision stays readable.
@@ -64,6 +64,6 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
     publish(await mesh.start("third"), 32)
     publish(edge, 30)
     history = collect(hub)
-    hub.read(COUNTS, since="first")
+    hub.bridge.read(COUNTS, since="first")
     await mesh.advance(10)
     assert values(history) == values(counts) == [0, 1, 10, 20, 30]

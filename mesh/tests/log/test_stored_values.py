@@ -33,7 +33,7 @@ def watch_load(graph: Graph) -> None:
 
 
 def board(node: Node, r: Route[Any]) -> dict[Any, Any]:
-    return {key: event.value for key, event in node.graph.latest_by_key(r).items()}
+    return {key: event.value for key, event in node.bridge.graph.latest_by_key(r).items()}
 
 
 @pytest.mark.parametrize("partitioned", [False, pytest.param(True, marks=pytest.mark.slow)])
@@ -43,15 +43,15 @@ async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
 ) -> None:
     expected: dict[str | None, bool] = {}
     async with mesh.node("hub") as hub:
-        hub.share(LOAD)
-        hub.read(ALARM, latest=True)
+        hub.bridge.share(LOAD)
+        hub.bridge.read(ALARM, latest=True)
         for name, load, keys in (("a", 99, "pqrstu"), ("b", 10, "pqr")):
             async with worker(mesh, name) as node:
                 if partitioned:
                     node.pipeline("alarm", partitions=2, lease=LEASE_S)(watch_load)
                 else:
                     node.pipeline("alarm", failover=True, lease=LEASE_S)(watch_load)
-                hub.graph.publish_many(LOAD, [load] * len(keys), keys=list(keys))
+                hub.bridge.graph.publish_many(LOAD, [load] * len(keys), keys=list(keys))
                 expected.update(dict.fromkeys(keys, load > 90))
                 await eventually(lambda: board(hub, ALARM) == expected)
         events = await read_all(mesh, ALARM, latest=True)
@@ -63,10 +63,10 @@ async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh:
         log = parts_of(edge).store.routes.log
         seen = collect(hub)
         await log.declare(COUNTS, "effectively_once", Retention())
-        await hub.read(COUNTS, latest=True).ready(WAIT_S)
+        await hub.bridge.read(COUNTS, latest=True).ready(WAIT_S)
         for task, token in (("a", 9), ("a", 5), ("b", 2)):
             producer_id = ProducerId.named(task, token.to_bytes(8))
-            producer = producer_id.producer(edge.graph.producer)
+            producer = producer_id.producer(edge.bridge.graph.producer)
             with Graph(producer=producer, incarnation=producer_id.incarnation) as graph:
                 tap = graph.links.tap(COUNTS, own=True)
                 graph.publish(COUNTS, token, key=task)
@@ -84,13 +84,13 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
 
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
-            shared = await edge.share(COUNTS).ready(WAIT_S)
+            shared = await edge.bridge.share(COUNTS).ready(WAIT_S)
             assert await latest() == "no event is retained or stored\n"
             await store(edge, shared, [6, 7])
         assert re.fullmatch(rf"{COUNTS.text} #2 7  \(\d+ s old\)\n", await latest())
         stopped_ns = time.time_ns()
         async with mesh.node("edge") as edge, mesh.node("operator") as operator:
-            await edge.share(COUNTS).ready(WAIT_S)
+            await edge.bridge.share(COUNTS).ready(WAIT_S)
             event = await routes._latest_event(operator, (await describe_route(operator, COUNTS.text))[0])
             assert event is not None and event.value == 7 and event.time < stopped_ns
 
@@ -102,12 +102,12 @@ async def test_commands_show_an_output_without_readers_and_a_reader_without_even
         return [(row["reader"], row["published"]) for row in found if row["route"] == ALARM.text]
 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        hub.share(LOAD)
+        hub.bridge.share(LOAD)
         await a.pipeline("alarm", failover=True, lease=LEASE_S)(watch_load).ready(WAIT_S)
-        reader = await hub.read(ALARM).ready(WAIT_S)
+        reader = await hub.bridge.read(ALARM).ready(WAIT_S)
         assert await rows("audit", "flow") == await rows("top") == [("hub", 0)]
         await reader.close()
-        hub.graph.publish(LOAD, 99)
+        hub.bridge.graph.publish(LOAD, 99)
         await eventually(lambda: any(row.entries for row in parts_of(a).store.routes.outbox_rows()))
         assert await rows("top") == [(None, 1)]
         assert (

@@ -35,8 +35,8 @@ async def store_undeclared(writer: mf.Node, route: mf.Route[int]) -> None:
 
 def collect(reader: mf.Node, route: mf.Route[Any]) -> tuple[list[Any], Any]:
     values: list[Any] = []
-    reader.graph.observe(route, lambda event: values.append(event.value))
-    return values, reader.read(route) if route.latest else reader.read(route, since="first")
+    reader.bridge.graph.observe(route, lambda event: values.append(event.value))
+    return values, reader.bridge.read(route) if route.latest else reader.bridge.read(route, since="first")
 
 
 @pytest.mark.soak_variants
@@ -66,7 +66,7 @@ async def test_a_value_with_a_forbidden_taint_stops_no_reader(
     level = mf.route("tank/oil/level", int, **storage)
     tank, panel = await simulated_mesh.start("tank", "panel")
     await tank.publish(level, 1, key="a", taints=[Taint.TRUST_UNVERIFIED], until="broker")
-    panel.graph.flow.bound_taints(level, [taint for taint in Taint if taint != Taint.TRUST_UNVERIFIED])
+    panel.bridge.graph.flow.bound_taints(level, [taint for taint in Taint if taint != Taint.TRUST_UNVERIFIED])
     values, bridge = collect(panel, level)
     await simulated_mesh.advance(5)
     await tank.publish(level, 2, key="b")

@@ -87,7 +87,7 @@ async def test_an_alarm_is_on_time_for_each_kind_of_writer(
     door = SimulatedSource()
     await edge.source("door", door.connector(replays=False), into=route).ready()
     await edge.publish(route, 1, key="published", time=time.time_ns())
-    await edge.append(route, [(2, {"key": "appended", "time": time.time_ns()})])
+    await edge.bridge.append(route, [(2, {"key": "appended", "time": time.time_ns()})])
     door.send(3, key="read", time=time.time_ns())
     await mesh.advance(29 if max_age else 9)
     assert not await finals(office)
@@ -100,7 +100,7 @@ async def test_the_reports_of_a_busy_writer_need_no_entries_of_their_own(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     edge, office = await simulated_mesh.start("edge", "office")
-    await edge.share(LITRES).ready()
+    await edge.bridge.share(LITRES).ready()
     for pause_s in [1.03] * 7 + [0.97] * 7:
         await simulated_mesh.advance(pause_s)
         await edge.publish(LITRES, 1, time=time.time_ns(), until="broker")
@@ -191,7 +191,7 @@ async def test_all_backlogs_are_announced_before_any_is_sent(
     mesh = simulated_mesh
     doubled = mf.route("edge/tank/doubled", int, retention="7d")
     edge, office = await mesh.start("edge", "office")
-    await edge.share(LITRES).ready()
+    await edge.bridge.share(LITRES).ready()
     with mesh.disconnect(edge):
         await mesh.advance(30)
         edge.pipe(LITRES).map(lambda litres: 2 * litres).into(doubled)
@@ -267,7 +267,7 @@ async def test_a_rejected_route_stops_no_other_backlog(simulated_mesh: Simulated
         await edge.publish(mf.route("shared/tank/notes", int, retention="7d"), 1)
         await edge.publish(LITRES, 1)
         await mesh.advance(5)
-    await edge.share(LITRES).reached("broker", 30)
+    await edge.bridge.share(LITRES).reached("broker", 30)
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -46,12 +46,12 @@ FLOW = route("edge", "line", "flow", schema=Schema.int())
 
 async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(FLOW).ready(WAIT_S)
-        await hub.read(FLOW).ready(WAIT_S)
-        edge.graph.publish(FLOW, 1)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
+        await hub.bridge.read(FLOW).ready(WAIT_S)
+        edge.bridge.graph.publish(FLOW, 1)
         async with mesh.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied):
-                outsider.read(FLOW)
+                outsider.bridge.read(FLOW)
             with pytest.raises(GrantDenied):
                 await parts_of(outsider).requester.ask(
                     parts_of(outsider).trust.voters[0], AUDIT, AuditQuery(), WAIT_S
@@ -79,11 +79,11 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
         mesh.node("panel") as panel,
         mesh.node("viewer") as viewer,
     ):
-        await edge.share(FLOW).ready(WAIT_S)
-        await panel.share(state).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
+        await panel.bridge.share(state).ready(WAIT_S)
         # The panel has two contacts, and only one of them owns the route that it reads.
         for node, read in ((panel, FLOW), (viewer, state)):
-            await node.read(read).ready(WAIT_S)
+            await node.bridge.read(read).ready(WAIT_S)
         why = await panel.admin.query(EXPLAIN, ExplainQuery(route=FLOW.text, action="OWN"), node="panel")
         assert why.decision == "denied"
         audit_page = await panel.admin.query(AUDIT, AuditQuery(count=500), node="panel")
@@ -93,7 +93,7 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
 
 async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
         parts = parts_of(edge)
         stranger = parts_of(hub).me.identity
         unknown = Address.parse("write.logical.nobody.line.flow.request")
@@ -164,8 +164,8 @@ def run_cli(*args: str) -> tuple[int, Any]:
 @pytest.mark.real_server("blocking calls in real threads")
 def test_the_commands_list_rotate_and_read(mesh: LocalMesh) -> None:
     with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        edge.share(FLOW).ready(WAIT_S).result(WAIT_S)
-        hub.read(FLOW).ready(WAIT_S).result(WAIT_S)
+        edge.bridge.share(FLOW).ready(WAIT_S).result(WAIT_S)
+        hub.bridge.read(FLOW).ready(WAIT_S).result(WAIT_S)
         code, document = run_cli("key", "rotate", "edge/line/flow")
         assert (code, document["epoch"]) == (0, 1)
         code, document = run_cli("key", "ls")
@@ -183,7 +183,7 @@ def test_the_commands_list_rotate_and_read(mesh: LocalMesh) -> None:
 async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) -> None:
     reading = Action.META_READ | Action.PAYLOAD_OPEN
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
         async with mesh.node("third") as third, mesh.node("outsider", granted=False):
             pass
         assert third.name == "third"
@@ -201,9 +201,9 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
             attenuate_from(holder, parent.hash.hex(), pub, "read.logical.>", reading, (), 600)
         (outsider / "passed.grant").write_bytes(made.raw)
         async with mesh.node("outsider", granted=False) as reader:
-            await reader.read(FLOW).ready(WAIT_S)
-            edge.graph.publish(FLOW, 5)
-            await until(lambda: reader.graph.latest(FLOW) is not None)
+            await reader.bridge.read(FLOW).ready(WAIT_S)
+            edge.bridge.graph.publish(FLOW, 5)
+            await until(lambda: reader.bridge.graph.latest(FLOW) is not None)
             # Revoking the link above takes everything below with it.
             await operator.admin.query(GRANT_REVOKE, RevokeGrant(parent.hash.hex()), node="hub")
             assert not parts_of(hub).trust.book.decide(made.tag, Action.META_READ, FLOW.addr).allowed
@@ -225,10 +225,10 @@ async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(me
         copied = mesh.state_dir / "nodes-elsewhere"
         shutil.copytree(folder, copied)
         async with mesh.node("edge") as edge:
-            await edge.share(FLOW).ready(WAIT_S)
-            await hub.read(FLOW).ready(WAIT_S)
-            edge.graph.publish(FLOW, 1)
-            await until(lambda: hub.graph.latest(FLOW) is not None)
+            await edge.bridge.share(FLOW).ready(WAIT_S)
+            await hub.bridge.read(FLOW).ready(WAIT_S)
+            edge.bridge.graph.publish(FLOW, 1)
+            await until(lambda: hub.bridge.graph.latest(FLOW) is not None)
             starts = parts_of(hub).sealing.opener.starts
             await until(lambda: starts.newest(parts_of(edge).me.identity.tag) is not None)
             # The copy starts elsewhere: its record names the same life before it as the real one does.
@@ -246,20 +246,20 @@ async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(me
             starts.add_start(clone, parts_of(hub).me.clock.mono_ms())
             status = await operator.admin.query(REPORT, ReportQuery(), node="hub")
             assert any("two copies of edge" in problem.text for problem in status.problems)
-            edge.graph.publish(FLOW, 2)
+            edge.bridge.graph.publish(FLOW, 2)
             await until(lambda: parts_of(hub).sealing.opener.counters().get("incarnation", 0) > 0)
-            latest = hub.graph.latest(FLOW)
+            latest = hub.bridge.graph.latest(FLOW)
             assert latest is not None and latest.value == 1
             done = await command(mesh, "node", "decide", "edge", edge.incarnation)
             assert done.code == 0, done.error
             assert b"theclone".hex() in done.out
-            edge.graph.publish(FLOW, 3)
-            await until(lambda: (found := hub.graph.latest(FLOW)) is not None and found.value == 3)
+            edge.bridge.graph.publish(FLOW, 3)
+            await until(lambda: (found := hub.bridge.graph.latest(FLOW)) is not None and found.value == 3)
         # The one that was decided for can be started again.
         async with mesh.node("edge") as edge:
-            await edge.share(FLOW).ready(WAIT_S)
-            edge.graph.publish(FLOW, 4)
-            await until(lambda: (found := hub.graph.latest(FLOW)) is not None and found.value == 4)
+            await edge.bridge.share(FLOW).ready(WAIT_S)
+            edge.bridge.graph.publish(FLOW, 4)
+            await until(lambda: (found := hub.bridge.graph.latest(FLOW)) is not None and found.value == 4)
 
 
 async def test_the_same_node_twice_is_refused(mesh: LocalMesh) -> None:
@@ -281,10 +281,10 @@ async def test_a_plain_restart_is_never_fenced(mesh: LocalMesh) -> None:
         for number in range(4):
             node: Node = mesh.node("edge")
             await node.__aenter__()
-            await node.share(FLOW).ready(WAIT_S)
-            await hub.read(FLOW).ready(WAIT_S)
-            node.graph.publish(FLOW, number)
-            await until(lambda n=number: (e := hub.graph.latest(FLOW)) is not None and e.value == n)
+            await node.bridge.share(FLOW).ready(WAIT_S)
+            await hub.bridge.read(FLOW).ready(WAIT_S)
+            node.bridge.graph.publish(FLOW, number)
+            await until(lambda n=number: (e := hub.bridge.graph.latest(FLOW)) is not None and e.value == n)
             await killed(node)
         assert parts_of(hub).sealing.opener.starts.fenced == {}
         assert parts_of(hub).sealing.opener.counters().get("incarnation", 0) == 0
@@ -299,10 +299,12 @@ async def test_where_a_reader_heard_several_lives_each_line_of_the_accounting_sa
         for number in range(2):
             async with mesh.node("edge") as edge:
                 lives.append(edge.incarnation)
-                await edge.share(FLOW).ready(WAIT_S)
-                await hub.read(FLOW).ready(WAIT_S)
-                edge.graph.publish(FLOW, number)
-                await until(lambda n=number: (e := hub.graph.latest(FLOW)) is not None and e.value == n)
+                await edge.bridge.share(FLOW).ready(WAIT_S)
+                await hub.bridge.read(FLOW).ready(WAIT_S)
+                edge.bridge.graph.publish(FLOW, number)
+                await until(
+                    lambda n=number: (e := hub.bridge.graph.latest(FLOW)) is not None and e.value == n
+                )
                 lines = (await command(mesh, "audit", "flow")).out.splitlines()
                 assert (", run " in lines[0]) == (number > 0)
     first, second = (line for line in lines if line.startswith("edge/line/flow"))

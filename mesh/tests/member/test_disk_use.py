@@ -58,8 +58,8 @@ async def shredded_and_revoked(mesh: LocalMesh, hub: Node, edge: Node) -> None:
 async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> None:
     """The same, by an operator that is here."""
     ask = parts_of(operator).voter_client.ask
-    await edge.share(VAULT).ready(WAIT_S)
-    await hub.read(VAULT).ready(WAIT_S)
+    await edge.bridge.share(VAULT).ready(WAIT_S)
+    await hub.bridge.read(VAULT).ready(WAIT_S)
     await ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
     shredding = (await ask(KEY_SHRED, ShredKey(VAULT.address, epoch=1), WAIT_S)).change
     assert set(shredding.confirmed) >= {"hub", "edge"} and not shredding.unconfirmed
@@ -79,8 +79,8 @@ async def test_no_node_waits_for_its_disk_in_the_event_loop(
         folder = (await joined(mesh, tmp_path / "guest", (int(Action.META_READ), LEVEL.address))).path
         guest = await asyncio.to_thread(lambda: Node.open(state_dir=folder))
         async with edge, outsider, guest:
-            await edge.share(LEVEL).ready(WAIT_S)
-            await hub.read(LEVEL).ready(WAIT_S)
+            await edge.bridge.share(LEVEL).ready(WAIT_S)
+            await hub.bridge.read(LEVEL).ready(WAIT_S)
             await arrives(edge, hub, 1)
             async with edge.election("line-7").lead(barrier=[Fence(folder / "fence")]):
                 pass

@@ -36,10 +36,10 @@ async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
     async with founded(tmp_path, "hub") as machines:
 
         async def flows() -> None:
-            await machines.nodes["edge"].share(COUNT).ready(WAIT_S)
-            bridge = machines.nodes["panel"].read(COUNT)
+            await machines.nodes["edge"].bridge.share(COUNT).ready(WAIT_S)
+            bridge = machines.nodes["panel"].bridge.read(COUNT)
             await bridge.ready(WAIT_S)
-            machines.nodes["edge"].graph.publish(COUNT, 1)
+            machines.nodes["edge"].bridge.graph.publish(COUNT, 1)
             await until(lambda: bridge.counters["delivered"] == 1)
 
         await machines.join("edge", "panel")
@@ -89,16 +89,16 @@ async def test_a_route_with_a_shorter_period_waits_for_the_voter_while_others_go
     hub = await mesh.node("hub").__aenter__()
     async with mesh.node("edge") as edge, mesh.node("panel") as panel:
         with pytest.raises(ConfigError, match="15 s to 30 days"):
-            edge.share(SECRET, grace=1)
-        secret = panel.read(SECRET)
-        count = panel.read(COUNT)
-        for bridge in (edge.share(SECRET, grace=300), edge.share(COUNT), secret, count):
+            edge.bridge.share(SECRET, grace=1)
+        secret = panel.bridge.read(SECRET)
+        count = panel.bridge.read(COUNT)
+        for bridge in (edge.bridge.share(SECRET, grace=300), edge.bridge.share(COUNT), secret, count):
             await bridge.ready(WAIT_S)
         await hub.__aexit__(None, None, None)
         await edge.diagnostics.transport.barrier()
         parts_of(edge).trust.policy._heard_ms = parts_of(edge).me.clock.mono_ms() - 301_000
-        edge.graph.publish(SECRET, 1)
-        edge.graph.publish(COUNT, 1)
+        edge.bridge.graph.publish(SECRET, 1)
+        edge.bridge.graph.publish(COUNT, 1)
         await until(lambda: count.counters["delivered"] == 1)
         assert secret.counters["delivered"] == 0
         async with mesh.node("hub"):
@@ -122,8 +122,8 @@ async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
-        await edge.share(COUNT).ready(WAIT_S)
-        bridge = await panel.read(COUNT).ready(WAIT_S)
+        await edge.bridge.share(COUNT).ready(WAIT_S)
+        bridge = await panel.bridge.read(COUNT).ready(WAIT_S)
         await until(
             lambda: parts_of(edge).presence.contacts.tags() and parts_of(panel).presence.contacts.tags()
         )
@@ -139,7 +139,7 @@ async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_
         await until(
             lambda: parts_of(edge).trust.policy.record == parts_of(panel).trust.policy.record == record
         )
-        edge.graph.publish(COUNT, 1)
+        edge.bridge.graph.publish(COUNT, 1)
         await until(lambda: bridge.counters["delivered"] == 1)
         assert parts.trust.policy._heard_ms == heard_ms
 

@@ -37,7 +37,7 @@ SECRET = route("edge", "vault", "secret", schema=Schema.str())
 async def holding(mesh: LocalMesh, action: Action) -> AsyncIterator[tuple[Node, Node, Node]]:
     """(hub, edge, a node whose only grant is this action on the secret route)."""
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(SECRET).ready(WAIT_S)
+        await edge.bridge.share(SECRET).ready(WAIT_S)
         async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", SECRET.address, action)
@@ -60,7 +60,7 @@ async def test_a_metadata_reader_gets_neither_payload_nor_its_key(mesh: LocalMes
         await refuses_to_hear(holder, subjects.every("d"))
         with pytest.raises(KeyMissing):
             parts_of(holder).sealing.keyring.key_for("d", SECRET.addr, parts_of(holder).me.clock.now_ms())
-        bridge: Any = holder.read(SECRET)
+        bridge: Any = holder.bridge.read(SECRET)
         await bridge.ready(WAIT_S)
         assert bridge.form == "m"
 
@@ -68,7 +68,7 @@ async def test_a_metadata_reader_gets_neither_payload_nor_its_key(mesh: LocalMes
 @pytest.mark.covers("HG20")
 async def test_a_writer_cannot_publish_as_the_owner(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.WRITE_REQUEST) as (hub, edge, holder):
-        await hub.read(SECRET).ready(WAIT_S)
+        await hub.bridge.read(SECRET).ready(WAIT_S)
         heard: list[Message] = []
         subjects = parts_of(holder).connection.subjects
         await parts_of(hub).connection.transport.subscribe(
@@ -78,8 +78,8 @@ async def test_a_writer_cannot_publish_as_the_owner(mesh: LocalMesh) -> None:
             subject = f"{subjects.root}.d.{site}.{SECRET.address}"
             await parts_of(holder).connection.transport.publish(subject, b"forged")
         await parts_of(holder).connection.transport.barrier()
-        edge.graph.publish(SECRET, "honest")
-        await until(lambda: hub.graph.latest(SECRET) is not None and len(heard) > 0)
+        edge.bridge.graph.publish(SECRET, "honest")
+        await until(lambda: hub.bridge.graph.latest(SECRET) is not None and len(heard) > 0)
         assert all(message.data != b"forged" for message in heard)
         assert any(row.action == "broker" for row in parts_of(holder).diagnostics.refusals.recent)
 
@@ -146,7 +146,7 @@ async def test_a_login_of_another_key_or_past_its_end_is_refused(mesh: LocalMesh
 
 async def test_a_revoked_login_shrinks_at_once(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.META_READ | Action.PAYLOAD_OPEN) as (hub, _, holder):
-        await holder.read(SECRET).ready(WAIT_S)
+        await holder.bridge.read(SECRET).ready(WAIT_S)
         (grant,) = parts_of(holder).me.grants.values()
         async with mesh.node("operator") as operator:
             await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")

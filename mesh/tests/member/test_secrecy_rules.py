@@ -55,16 +55,18 @@ async def test_a_writer_without_a_rule_is_told_which_one_to_add(
     edge, panel = await simulated_mesh.start("edge", "panel")
     live = mf.route("edge/kiln/live", str, secrecy=secrecy)
     with pytest.raises(GrantDenied):
-        await edge.append(mf.route("edge/kiln/stored", str, retention="1d", secrecy=secrecy), [("a", {})])
+        await edge.bridge.append(
+            mf.route("edge/kiln/stored", str, retention="1d", secrecy=secrecy), [("a", {})]
+        )
     with pytest.raises(GrantDenied) as denied:
-        edge.share(live)
+        edge.bridge.share(live)
     line = denied.value.fix.split("`")[1]
     assert line == f'{secrecy} = ["edge/kiln/live"]'
     await simulated_mesh.apply(f"{CLOSED}[secrecy]\n{line}")
     await simulated_mesh.advance("1s")
-    await edge.share(live).ready()
-    await panel.read(live).ready()
-    events = panel.graph.stream(live)
+    await edge.bridge.share(live).ready()
+    await panel.bridge.read(live).ready()
+    events = panel.bridge.graph.stream(live)
     await edge.publish(live, "a")
     assert (await anext(events)).value == "a"
 
@@ -78,9 +80,9 @@ async def test_a_live_route_is_sealed_once_its_rule_is_removed(
     edge, panel = await simulated_mesh.start("edge", "panel")
     live = mf.route("edge/kiln/live", str, secrecy=secrecy)
     seen: list[str] = []
-    panel.graph.on(live)(lambda event: seen.append(event.value))
-    await edge.share(live).ready()
-    await panel.read(live).ready()
+    panel.bridge.graph.on(live)(lambda event: seen.append(event.value))
+    await edge.bridge.share(live).ready()
+    await panel.bridge.read(live).ready()
     await edge.publish(live, "before")
     if is_modified:
         ignore_the_rules(edge, monkeypatch)
@@ -154,7 +156,7 @@ async def test_a_modified_writer_cannot_declare_a_weaker_secrecy(
     edge = await simulated_mesh.start("edge")
     ignore_the_rules(edge, monkeypatch)
     with pytest.raises(GrantDenied, match="secrecy"):
-        await edge.append(STORED, [])
+        await edge.bridge.append(STORED, [])
 
 
 @pytest.mark.parametrize(

@@ -75,14 +75,14 @@ def each(changes: dict[str, Change]) -> pytest.MarkDecorator:
 
 def collect(node: Node, of: Route[Any]) -> list[Any]:
     values: list[Any] = []
-    node.graph.observe(of, lambda event: values.append(event.value))
+    node.bridge.graph.observe(of, lambda event: values.append(event.value))
     return values
 
 
 async def store(node: Node, of: Route[Any], values: list[Any]) -> None:
-    bridge = await node.share(of).ready(30)
+    bridge = await node.bridge.share(of).ready(30)
     for value in values:
-        node.graph.publish(of, value, key="a")
+        node.bridge.graph.publish(of, value, key="a")
     await bridge.reached("broker")
 
 
@@ -97,9 +97,9 @@ async def test_a_new_reader_converts_old_events(simulated_mesh: SimulatedMesh, c
     shop, live, stored = await simulated_mesh.start("shop", "live", "stored")
     await store(shop, orders(change.old), [change.old_value])
     got = [collect(node, orders(change.new)) for node in (live, stored)]
-    await live.read(live_orders(change.new)).ready(30)
-    await stored.read(orders(change.new)).ready(30)
-    shop.graph.publish(orders(change.old), change.old_value)
+    await live.bridge.read(live_orders(change.new)).ready(30)
+    await stored.bridge.read(orders(change.new)).ready(30)
+    shop.bridge.graph.publish(orders(change.old), change.old_value)
     await simulated_mesh.until(lambda: all(len(values) == 2 for values in got))
     assert repr(got) == repr([[change.new_value] * 2] * 2)
 
@@ -112,8 +112,8 @@ async def test_an_old_reader_goes_on_after_a_compatible_change(
     shop, live, stored = await simulated_mesh.start("shop", "live", "stored")
     await store(shop, orders(change.old), [change.old_value])
     got = [collect(node, orders(change.old)) for node in (live, stored)]
-    await live.read(live_orders(change.old)).ready(30)
-    await stored.read(orders(change.old)).ready(30)
+    await live.bridge.read(live_orders(change.old)).ready(30)
+    await stored.bridge.read(orders(change.old)).ready(30)
     await store(await simulated_mesh.restart(shop), orders(change.new), [change.new_value])
     await simulated_mesh.until(lambda: all(len(values) == 2 for values in got))
     assert got == [[change.old_value] * 2] * 2
@@ -124,12 +124,12 @@ async def test_an_old_reader_goes_on_after_a_compatible_change(
 async def test_an_incompatible_producer_is_refused(simulated_mesh: SimulatedMesh, change: Change) -> None:
     shop = await simulated_mesh.start("shop")
     await store(shop, orders(change.old), [change.old_value])
-    shop.share(route("shop", "sales", "live", schema=change.old))
+    shop.bridge.share(route("shop", "sales", "live", schema=change.old))
     shop = await simulated_mesh.restart(shop)
     with pytest.raises(SchemaMismatch, match="version=2"):
-        shop.share(route("shop", "sales", "live", schema=change.new))
+        shop.bridge.share(route("shop", "sales", "live", schema=change.new))
     with pytest.raises(SchemaMismatch, match="version=2"):
-        await shop.share(orders(change.new)).ready(30)
+        await shop.bridge.share(orders(change.new)).ready(30)
     assert "is not compatible" in await problems(simulated_mesh)
 
 
@@ -137,44 +137,44 @@ async def test_a_producer_may_return_to_an_earlier_schema(simulated_mesh: Simula
     shop = await simulated_mesh.start("shop")
     for schema in (CENTS, Schema.of(Wide), Schema.of(Text, version=2), CENTS):
         shop = await simulated_mesh.restart(shop)
-        await shop.share(orders(schema)).ready(30)
-        await shop.share(route("shop", "sales", "live", schema=schema)).ready(30)
+        await shop.bridge.share(orders(schema)).ready(30)
+        await shop.bridge.share(route("shop", "sales", "live", schema=schema)).ready(30)
 
 
 async def test_an_old_live_reader_counts_and_reports_a_new_version(simulated_mesh: SimulatedMesh) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
-    await shop.share(live_orders(CENTS)).ready(30)
+    await shop.bridge.share(live_orders(CENTS)).ready(30)
     got = collect(billing, live_orders(CENTS))
-    bridge = await billing.read(live_orders(CENTS)).ready(30)
+    bridge = await billing.bridge.read(live_orders(CENTS)).ready(30)
     shop = await simulated_mesh.restart(shop)
-    await shop.share(live_orders(EUROS)).ready(30)
+    await shop.bridge.share(live_orders(EUROS)).ready(30)
     await simulated_mesh.advance("3s")
     for _ in range(5):
-        shop.graph.publish(live_orders(EUROS), Wide(5.0))
+        shop.bridge.graph.publish(live_orders(EUROS), Wide(5.0))
         await simulated_mesh.advance("1s")
     assert "Order v1 does not read Order v2" in await problems(simulated_mesh)
     assert (got, bridge.counters["dropped"]) == ([], {"schema": 5})
     await simulated_mesh.check_accounting()
 
     shop = await simulated_mesh.restart(shop)
-    await shop.share(live_orders(CENTS)).ready(30)
-    shop.graph.publish(live_orders(CENTS), Order(1))
+    await shop.bridge.share(live_orders(CENTS)).ready(30)
+    shop.bridge.graph.publish(live_orders(CENTS), Order(1))
     await simulated_mesh.until(lambda: got)
     assert not await problems(simulated_mesh)
 
 
 async def test_a_live_reader_that_is_too_new_waits_for_its_producer(simulated_mesh: SimulatedMesh) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
-    await shop.share(live_orders(CENTS)).ready(30)
+    await shop.bridge.share(live_orders(CENTS)).ready(30)
     new = live_orders(Schema.of(Text, version=2))
     got = collect(billing, new)
-    bridge = billing.read(new)
+    bridge = billing.bridge.read(new)
     await simulated_mesh.until(lambda: bridge.state == "failed")
     assert "amount changes its type" in await problems(simulated_mesh)
     await simulated_mesh.advance("30s")
     shop = await simulated_mesh.restart(shop)
-    await shop.share(new).ready(30)
-    shop.graph.publish(new, Text("a"))
+    await shop.bridge.share(new).ready(30)
+    shop.bridge.graph.publish(new, Text("a"))
     await simulated_mesh.until(lambda: got and bridge.state == "ready")
     assert not await problems(simulated_mesh)
 
@@ -203,13 +203,13 @@ async def test_events_of_a_schema_that_the_voters_never_saw_are_converted(
     await store(shop, orders(CENTS), [Order(1)])
     shop = await simulated_mesh.restart(shop)
     with simulated_mesh.disconnect(shop):
-        bridge = shop.share(orders(Schema.of(Noted)))
-        shop.graph.publish(orders(Schema.of(Noted)), Noted(2))
+        bridge = shop.bridge.share(orders(Schema.of(Noted)))
+        shop.bridge.graph.publish(orders(Schema.of(Noted)), Noted(2))
         await bridge.reached("local")
         simulated_mesh.kill(shop)
     await store(await simulated_mesh.restart(shop), orders(CENTS), [Order(3)])
     got = collect(billing, orders(CENTS))
-    billing.read(orders(CENTS), since="first")
+    billing.bridge.read(orders(CENTS), since="first")
     await simulated_mesh.until(lambda: len(got) == 3)
     assert got == [Order(1), Order(2), Order(3)]
 
@@ -219,16 +219,16 @@ async def test_the_latest_values_keep_their_schema_in_a_snapshot(simulated_mesh:
     old = orders(Schema.of(Noted))
     await store(shop, old.with_options(retention=None, latest=True), [Noted(1)])
     shop = await simulated_mesh.restart(shop)
-    bridge = await shop.share(orders(CENTS).with_options(retention=None, latest=True)).ready(30)
+    bridge = await shop.bridge.share(orders(CENTS).with_options(retention=None, latest=True)).ready(30)
     for amount in range(5000):
-        shop.graph.publish(orders(CENTS), Order(amount), key="b")
+        shop.bridge.graph.publish(orders(CENTS), Order(amount), key="b")
     await bridge.reached("broker")
     # Only a snapshot lets the outbox of a `latest` route shrink.
     size_bytes = bridge.counters["outbox_bytes"]
     await simulated_mesh.until(lambda: bridge.counters["outbox_bytes"] < size_bytes / 2)
     wide = orders(Schema.of(Wide))
-    await billing.read(wide, latest=True).ready(30)
-    latest = billing.graph.latest_by_key(wide)
+    await billing.bridge.read(wide, latest=True).ready(30)
+    latest = billing.bridge.graph.latest_by_key(wide)
     assert (latest["a"].value, latest["b"].value) == (Wide(1.0), Wide(4999.0))
 
 
@@ -239,7 +239,7 @@ async def test_a_reader_at_another_site_converts_events(simulated_mesh: Simulate
     await store(shop, orders(Schema.of(Noted)), [Noted(1)])
     billing = await centre.start("billing")
     got = collect(billing, orders(CENTS).at_site(simulated_mesh.name))
-    billing.read(orders(CENTS).at_site(simulated_mesh.name), since="first")
+    billing.bridge.read(orders(CENTS).at_site(simulated_mesh.name), since="first")
     assert await simulated_mesh.until(lambda: got) == [Order(1)]
 
 
@@ -248,8 +248,8 @@ async def ask(
 ) -> Any:
     shop, panel = await mesh.start("shop", "panel")
     await mesh.command(f"grant issue panel {owned.request.address} --action WRITE_REQUEST")
-    shop.graph.writes.bind(owned).device(device)
-    await shop.share(owned.request).ready(30)
+    shop.bridge.graph.writes.bind(owned).device(device)
+    await shop.bridge.share(owned.request).ready(30)
     await mesh.advance("3s")
     return await panel.request(binding(of).request, value, timeout=30)
 
@@ -322,7 +322,7 @@ async def upgrade_a_window(mesh: SimulatedMesh, change: Change, run: Any) -> tup
     await allow_consumer(mesh, "worker")
     run(worker, change.old)
     seen = collect(billing, SEEN)
-    billing.read(SEEN, since="first")
+    billing.bridge.read(SEEN, since="first")
     await mesh.until(lambda: seen)
     await mesh.stop(worker)
     await store(shop, orders(change.old), [change.old_value])
@@ -367,11 +367,11 @@ async def test_partitions_of_two_versions_get_events_in_their_own_schemas(
     await store(shop, orders(CENTS), [Order(500)])
     await run_on("old", CENTS)
     seen = collect(billing, SEEN)
-    billing.read(SEEN, since="first")
+    billing.bridge.read(SEEN, since="first")
     await simulated_mesh.until(lambda: seen)
     await run_on("new", EUROS)
     await simulated_mesh.advance("30s")
     for key in range(16):
-        shop.graph.publish(orders(CENTS), Order(500), key=str(key))
+        shop.bridge.graph.publish(orders(CENTS), Order(500), key=str(key))
     await simulated_mesh.until(lambda: len(seen) == 17)
     assert set(seen) == {"500 in v1", "5.0 in v2"}

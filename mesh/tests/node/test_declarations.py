@@ -80,7 +80,7 @@ async def test_a_second_writer_changes_nothing_and_status_names_both_sides(
     await first.publish(original, Alarm(1))
     await mesh.advance(1)
     before = await declared(first)
-    second.share(other)
+    second.bridge.share(other)
     (problem,) = await conflicts(mesh)
     ours, _, theirs = problem.partition("but second declares it")
     assert "first has declared plant/alarms/all" in ours and sides[0] in ours and sides[1] in theirs
@@ -136,7 +136,7 @@ async def test_who_may_change_a_declaration_without_a_rule(simulated_mesh: Simul
 
     async def can_change(stream: str, creator: mf.Node, *others: mf.Node) -> bool:
         for node in (creator, *others[:-1]):
-            await node.append(mf.route(stream, Alarm, retention="7d"), [])
+            await node.bridge.append(mf.route(stream, Alarm, retention="7d"), [])
         try:
             await others[-1].append(mf.route(stream, NotedAlarm, retention="7d"), [])
         except MeshfoldError:
@@ -163,7 +163,7 @@ async def test_a_pipeline_with_failover_waits_while_its_output_conflicts(
     await mesh.apply(RULES)
     first, worker = await mesh.start("first", "worker-1")
     levels = mf.route("shop/alarms/levels", int, retention="7d")
-    await first.append(STORED, [])
+    await first.bridge.append(STORED, [])
     await first.publish(levels, 7)
     worker.pipeline("copy", failover=True)(lambda graph: graph.pipe(levels).map(NotedAlarm).into(NOTED))
     assert await conflicts(mesh)
@@ -212,7 +212,7 @@ async def test_live_routes_are_declared_in_pages_and_do_not_wait_for_the_voters(
     routes = [mf.route(f"shop/tags/t{number:03}", float) for number in range(600)]
     with mesh.disconnect("hub"):
         for route in routes:
-            shop.share(route)
+            shop.bridge.share(route)
         await shop.publish(routes[0], 1.0)
     await mesh.advance(40)
     assert [listed.address async for listed in declarations(shop)] == [route.address for route in routes]

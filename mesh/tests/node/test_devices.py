@@ -71,9 +71,9 @@ class Valve:
         return self._move(percent)
 
     async def app(self, node: mf.Node, stop: asyncio.Event) -> None:
-        self.shadow = node.graph.writes.bind(OPENING)
+        self.shadow = node.bridge.graph.writes.bind(OPENING)
         self.shadow.device(self.function)
-        node.share(OPENING.request)
+        node.bridge.share(OPENING.request)
 
 
 async def state_at(mesh: SimulatedMesh, node: mf.Node) -> DeviceState[float, float]:
@@ -123,7 +123,7 @@ async def test_a_dashboard_starts_with_the_state_while_the_device_is_offline(
 ) -> None:
     mesh = simulated_mesh
     panel, plc = await mesh.start("panel", ("plc", Valve().app))
-    plc.share(OPENING.effective)
+    plc.bridge.share(OPENING.effective)
     await panel.request(OPENING.request, 90.0)
     await mesh.stop(plc)
     panel = await mesh.restart(panel)
@@ -218,8 +218,8 @@ async def test_a_stopping_node_applies_the_last_request_of_its_app(simulated_mes
     mesh = simulated_mesh
 
     async def app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.share(OPENING.request)
-        shadow = node.graph.writes.bind(OPENING)
+        node.bridge.share(OPENING.request)
+        shadow = node.bridge.graph.writes.bind(OPENING)
         shadow.device(lambda percent: threading.Event().wait(2) or percent)
         await stop.wait()
         shadow.request(0.0)
@@ -233,10 +233,10 @@ async def test_a_stopping_node_applies_the_last_request_of_its_app(simulated_mes
 def test_an_async_device_is_declared_before_its_node_is_entered(mesh: mf.LocalMesh) -> None:
     valve = Valve("async")
     node = mesh.node("valve")
-    shadow = node.graph.writes.bind(OPENING)
+    shadow = node.bridge.graph.writes.bind(OPENING)
     shadow.device(valve.function)
     shadow.request(10.0)
-    node.share(OPENING.request)
+    node.bridge.share(OPENING.request)
     with mesh.node("hub"), node:
         assert node.request(OPENING.request, 90.0, timeout=60).result().value == 80.0
         assert node.latest(OPENING.state).result()[None].value.effective == 80.0
@@ -278,8 +278,8 @@ async def test_a_handler_drives_a_remote_device_and_a_pipeline_is_told_to_use_on
 async def test_serves_with_a_wildcard_does_not_allow_publishing(simulated_mesh: SimulatedMesh) -> None:
     other, panel = await simulated_mesh.start("other", "panel")
     for node, verb in ((other, "publishes"), (panel, "serves")):
-        node.graph.writes.bind(OPENING)
+        node.bridge.graph.writes.bind(OPENING)
         with pytest.raises(GrantDenied, match=rf'{verb} = \["valve/flow/open"\]'):
-            node.share(OPENING.request)
+            node.bridge.share(OPENING.request)
     with pytest.raises(TransportTimeout, match="no node that answered shares"):
         await panel.request(OPENING.request, 1.0)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 async def heard(hub: Node, node: Node) -> None:
     """Wait until the hub has a heartbeat of this run of the node."""
     directory = parts_of(hub).trust.directory
-    await until(lambda: directory.incarnation(bytes.fromhex(node.id)) == node.graph.incarnation)
+    await until(lambda: directory.incarnation(bytes.fromhex(node.id)) == node.bridge.graph.incarnation)
 
 
 async def last_words(hub: Node, node: Node) -> str:
@@ -100,10 +100,10 @@ def test_ctrl_c_hurries_a_close_that_waits_for_the_broker(
             transport = hub.diagnostics.transport
             scope = parts_of(hub).scope
             if durable:
-                hub.share(level.with_options(retention_bytes=2**20)).ready(WAIT_S).result()
+                hub.bridge.share(level.with_options(retention_bytes=2**20)).ready(WAIT_S).result()
                 parts_of(hub)._stages.work.defer(lambda: until(lambda: transport.closed))
             os.kill(mesh.server.pid, signal.SIGSTOP)
-            hub.graph.publish(level, 1)
+            hub.bridge.graph.publish(level, 1)
             patched.setattr("meshfold_mesh.transport.connection.DRAIN_S", 10 * WAIT_S)
             patched.setattr("meshfold_mesh.node.loop_thread.STOP_S", WAIT_S)
             patched.setattr("concurrent.futures.wait", interrupted_wait)

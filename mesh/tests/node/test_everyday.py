@@ -86,8 +86,8 @@ async def test_a_published_event_survives_a_crash_and_the_next_run_sends_it_unas
         simulated_mesh.kill(shop)
     shop = await simulated_mesh.restart("shop")
     cents: list[int] = []
-    office.graph.observe(ORDERS, lambda event: cents.append(event.value.cents))
-    office.read(ORDERS)
+    office.bridge.graph.observe(ORDERS, lambda event: cents.append(event.value.cents))
+    office.bridge.read(ORDERS)
     await simulated_mesh.until(lambda: len(cents) == 3)
     await shop.publish(ORDERS, Order(4))
     await simulated_mesh.until(lambda: len(cents) == 4)
@@ -115,7 +115,7 @@ async def test_a_stream_starts_now_holds_up_nobody_and_detaches(simulated_mesh: 
     assert sum(unread.counters.dropped.values()) == 6
     del unread, orders, levels
     await simulated_mesh.advance(11)
-    assert not [edge for edge in office.graph.flow.edges() if edge.kind == "stream"]
+    assert not [edge for edge in office.bridge.graph.flow.edges() if edge.kind == "stream"]
     assert [reader.state for reader in parts_of(office).bridges.stored.values()] == ["closed"]
 
 
@@ -125,7 +125,7 @@ async def test_a_refused_stream_or_pipeline_leaves_nothing_attached(simulated_me
     for attempt in (lambda: office.stream(LEVEL), lambda: office.stream(ORDERS), lambda: add_up(office)):
         with pytest.raises(GrantDenied, match="reads = "):
             attempt()
-    assert office.graph.flow.edges() == []
+    assert office.bridge.graph.flow.edges() == []
 
 
 @pytest.mark.slow
@@ -134,7 +134,7 @@ async def test_declarations_start_when_the_node_is_entered(mesh: mf.LocalMesh) -
     office = mesh.node("office")
     doubled = mf.route("office/sales/doubled", int, retention="30d")
     add_up(office)
-    shared = office.share(mf.route("office/desk/lamp", bool))
+    shared = office.bridge.share(mf.route("office/desk/lamp", bool))
     results = office.stream(doubled)
 
     @office.pipeline("double", failover=True)
@@ -150,8 +150,8 @@ async def test_declarations_start_when_the_node_is_entered(mesh: mf.LocalMesh) -
         await double.ready()
         await shop.publish(ORDERS, Order(21))
         assert (await asyncio.wait_for(anext(results), 30)).value == 42
-        shop.read(doubled)
-        await until(lambda: shop.graph.latest(doubled))
+        shop.bridge.read(doubled)
+        await until(lambda: shop.bridge.graph.latest(doubled))
         state = await parts_of(shop).store.routes.log.state(doubled)
         assert state is not None and state.retention.age_s == 30 * 86_400
     with pytest.raises(WiringError, match="entered before"):

@@ -207,15 +207,15 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
 
     async def app(node: Node) -> list[Bridge | Consumer]:
         # The graph keeps it, or it would detach.
-        vars(node.graph)["unread"] = node.graph.stream(live, capacity=8, overflow="block")
+        vars(node.bridge.graph)["unread"] = node.bridge.graph.stream(live, capacity=8, overflow="block")
         queue = node.queue(f"line/work{next(NUMBERS)}", stored[0], lease=LEASE_S)
         consumers = [queue, *(work_on(node) for _ in range(2 * COPIES))]
         bridges = [
-            node.share(LEVEL),
-            node.read(live),
-            node.share(numbers("edge", "last").with_options(latest=True, retention_bytes=MIB)),
-            node.share(numbers("edge", "all").with_options(retention="7d", retention_bytes=MIB)),
-            *(node.read(read) for read in stored),
+            node.bridge.share(LEVEL),
+            node.bridge.read(live),
+            node.bridge.share(numbers("edge", "last").with_options(latest=True, retention_bytes=MIB)),
+            node.bridge.share(numbers("edge", "all").with_options(retention="7d", retention_bytes=MIB)),
+            *(node.bridge.read(read) for read in stored),
         ]
         parts: list[Bridge | Consumer] = [*bridges, *consumers]
         for part in parts:
@@ -230,9 +230,9 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
         for number in range(COPIES + 1)
     ]
     async with worker(mesh, "hub") as hub:
-        hub.share(live)
+        hub.bridge.share(live)
         for shared in stored:
-            await hub.share(shared).ready(WAIT_S)
+            await hub.bridge.share(shared).ready(WAIT_S)
         hub.queue("line/jobs", stored[1], lease=LEASE_S)
         worker(mesh, "edge")
         broken = await break_each_task(lambda: mesh.node("edge"), app, caplog, monkeypatch)
@@ -296,15 +296,15 @@ async def test_a_bridge_fails_alone_and_is_a_problem_until_it_is_closed(
 
     level = route("hub", "tank", "level", schema=Schema.float())
     async with mesh.node("hub") as hub:
-        bridge = await hub.share(level).ready(WAIT_S)
+        bridge = await hub.bridge.share(level).ready(WAIT_S)
         monkeypatch.setattr("meshfold_mesh.live.frame_writer.FrameWriter._sealed", fail)
-        hub.graph.publish(level, 1.0)
+        hub.bridge.graph.publish(level, 1.0)
         await until_status_has(hub, f"the bridge of {level.text} has failed: Bug: cannot seal")
         with pytest.raises(Bug):
             await bridge.ready()
         await bridge.close()
         assert "has failed" not in await status_of(hub)
-        closed = await hub.share(level).ready(WAIT_S)
+        closed = await hub.bridge.share(level).ready(WAIT_S)
         await closed.close()
         with pytest.raises(WiringError, match="was closed"):
             await closed.ready()
@@ -317,7 +317,7 @@ async def test_a_cleanup_that_fails_leaves_no_task_no_connection_and_no_lock(mes
     with pytest.raises(Bug), owned_by("hub"):
         async with mesh.node("hub") as hub:
             transport = hub.diagnostics.transport
-            await hub.share(route("hub", "tank", "level", schema=Schema.float())).ready(WAIT_S)
+            await hub.bridge.share(route("hub", "tank", "level", schema=Schema.float())).ready(WAIT_S)
             for stage in parts_of(hub)._stages:
                 stage.defer(fail)
     assert not tasks_of("hub")

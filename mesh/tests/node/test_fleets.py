@@ -79,8 +79,8 @@ async def test_a_live_reader_gets_the_first_events_of_a_vehicle_that_has_restart
     simulated_mesh: SimulatedMesh,
 ) -> None:
     tracker = await simulated_mesh.start("tracker")
-    stream = tracker.graph.stream(LIVE)
-    bridge = await tracker.read(LIVE).ready()
+    stream = tracker.bridge.graph.stream(LIVE)
+    bridge = await tracker.bridge.read(LIVE).ready()
     truck = await simulated_mesh.start("truck")
     await send(truck, LIVE, 1)
     await simulated_mesh.advance(1)
@@ -102,7 +102,7 @@ async def test_a_vehicle_can_neither_speak_for_another_one_nor_read_the_fleet(
     with pytest.raises(GrantDenied):
         await truck.publish(route.of("truck-2"), 1)
     with pytest.raises(GrantDenied):
-        truck.read(route)
+        truck.bridge.read(route)
     with pytest.raises(WiringError, match="placeholder"):
         await truck.publish(route, 1)
 
@@ -111,14 +111,14 @@ async def test_a_vehicle_with_another_schema_does_not_stop_the_others(simulated_
     tracker, truck, odd = await simulated_mesh.start("tracker", "truck", "odd")
     await odd.publish(mf.route("odd/gps/position", str, retention="1d"), "here", until="broker")
     await send(truck, STORED, 1)
-    stream = tracker.graph.stream(STORED)
-    tracker.read(STORED)
+    stream = tracker.bridge.graph.stream(STORED)
+    tracker.bridge.read(STORED)
     await simulated_mesh.advance(3)
     assert pairs(stream.blocking(0)) == [("truck", 1)]
     past = await tracker.history(STORED)
     assert [(gap.route, gap.reason) for gap in past.gaps] == [("odd/gps/position", "schema")]
     with pytest.raises(WiringError, match="already reads"):
-        tracker.read(STORED.of("truck"))
+        tracker.bridge.read(STORED.of("truck"))
 
 
 @pytest.mark.mesh(rules='[roles.all]\nreads = ["*/*/position"]\n[nodes]\nall = ["tracker"]\n')

@@ -49,7 +49,7 @@ async def test_why_attributes_or_rejects_forged_causes(
 
     producer, incarnation, tag, _ = parse_event_id(result.id)
     invented = event_id(producer, incarnation, tag, 99)
-    ungranted = event_id(plant.graph.producer, incarnation, tag, 99)
+    ungranted = event_id(plant.bridge.graph.producer, incarnation, tag, 99)
     nested = [
         replace(honest, event=event, route=RESULTS.text, node="lab", reported_by="hub")
         for event in (invented, ungranted, note.id)

@@ -74,8 +74,8 @@ async def test_every_kind_of_function_starts_with_a_fresh_context(simulated_mesh
         node.pipe(JOBS).map(probe("map").plain).into(output("map"))
         node.pipe(JOBS).flat_map(probe("generator").generator).into(output("generator"))
         node.pipeline("actors")(install)
-        node.graph.observe(LIVE, lambda event: probe("observer").plain(event.value))
-        node.graph.observe(LIVE, lambda event: probe("queued observer").plain(event.value), capacity=8)
+        node.bridge.graph.observe(LIVE, lambda event: probe("observer").plain(event.value))
+        node.bridge.graph.observe(LIVE, lambda event: probe("queued observer").plain(event.value), capacity=8)
         for name in "abcdef":
             node.publish(JOBS, name)
             node.publish(LIVE, name)

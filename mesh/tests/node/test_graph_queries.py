@@ -31,8 +31,8 @@ DOUBLED = route("edge", "thermal", "doubled", schema=Schema.float("Celsius"))
 @pytest.mark.real_server("one test of this feature uses a real server")
 async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as hub:
-        edge.graph.pipe(TEMPERATURE).map(lambda value: value * 2).into(DOUBLED)
-        edge.graph.publish_many(TEMPERATURE, [1.0, 2.0, 3.0])
+        edge.bridge.graph.pipe(TEMPERATURE).map(lambda value: value * 2).into(DOUBLED)
+        edge.bridge.graph.publish_many(TEMPERATURE, [1.0, 2.0, 3.0])
         first: QueryResponse = await hub.admin.query(
             "replay", node="edge", route=TEMPERATURE.text, limit=2, timeout=WAIT_S
         )
@@ -57,7 +57,7 @@ async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> N
 @pytest.mark.covers("M111")
 async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:
-        event = edge.graph.publish(TEMPERATURE, 1.0)
+        event = edge.bridge.graph.publish(TEMPERATURE, 1.0)
         stranger = parts_of(outsider).me.identity
         for name in COMMANDS.keys() - {"audit", "catalog", "latest", "trace"}:
             args: dict[str, str | int | None] = (
@@ -78,9 +78,9 @@ async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
 @pytest.mark.covers("M102")
 async def test_an_ephemeral_route_is_not_shared(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        noise = edge.graph.flow.ephemeral("edge", "noise", "a", schema=Schema.float(), ttl=60.0)
+        noise = edge.bridge.graph.flow.ephemeral("edge", "noise", "a", schema=Schema.float(), ttl=60.0)
         with pytest.raises(WiringError, match="private"):
-            edge.share(noise.route)
+            edge.bridge.share(noise.route)
 
 
 async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(

@@ -19,22 +19,22 @@ async def test_each_silent_mistake_is_named_once(
     simulated_mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     shop, office, panel = await simulated_mesh.start("shop", "office", "panel")
-    shop.graph.publish(ORDERS, 1)
+    shop.bridge.graph.publish(ORDERS, 1)
     for route in (LEVEL, FLOW, ORDERS):
         await shop.publish(route, 2)
     await simulated_mesh.advance("5s")
 
-    office.read(mf.route("shop/sales/ordres", int, retention="7d"))
-    office.graph.observe(FLOW, print)
+    office.bridge.read(mf.route("shop/sales/ordres", int, retention="7d"))
+    office.bridge.graph.observe(FLOW, print)
     with pytest.raises(TransportTimeout, match="did you mean shop/tank/level"):
-        await office.read(mf.route("shop/tank/levl", int)).ready("5s")
+        await office.bridge.read(mf.route("shop/tank/levl", int)).ready("5s")
     with pytest.raises(WiringError, match="mf.route"):
-        office.read("shop/tank/level")  # type: ignore[arg-type]
+        office.bridge.read("shop/tank/level")  # type: ignore[arg-type]
 
     # Only the last line is a mistake.
     for route in (LEVEL, FLOW, ORDERS, mf.route("late/boiler/pressure", int)):
-        panel.read(route)
-    panel.graph.publish(FLOW, 3)
+        panel.bridge.read(route)
+    panel.bridge.graph.publish(FLOW, 3)
     await simulated_mesh.advance("10s")
 
     warnings = [

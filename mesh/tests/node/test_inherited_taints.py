@@ -35,7 +35,7 @@ async def test_every_kind_of_handler_passes_on_taints_and_labels(simulated_mesh:
     @office.on(STORED, batch=2, linger="1s")
     async def batch(events: list[mf.Event[int]]) -> None:
         await office.publish(RESULTS, "batch")
-        await office.append(RESULTS, [("append", {}), ("append parent", {"parents": events[:1]})])
+        await office.bridge.append(RESULTS, [("append", {}), ("append parent", {"parents": events[:1]})])
         await office.publish(RESULTS, "parent", parents=iter(events[:1]))
         await office.publish(RESULTS, "id", parents=[events[0].id])
         await office.publish(RESULTS, "other parent", parents=[events[1].id])
@@ -49,7 +49,7 @@ async def test_every_kind_of_handler_passes_on_taints_and_labels(simulated_mesh:
     async def live(value: int) -> None:
         await office.publish(RESULTS, "live")
 
-    camera.share(LIVE)
+    camera.bridge.share(LIVE)
     await simulated_mesh.advance(3)
     await camera.publish(STORED, 1, **PERSONAL)
     await camera.publish(STORED, 2)
@@ -147,8 +147,8 @@ async def test_a_write_request_inherits_on_the_node_of_the_device(simulated_mesh
     camera, office = await simulated_mesh.start("camera", "office")
     zoom = mf.route("camera/door/zoom", int, plane="write", variant="request")
     requests: list[mf.Event[int]] = []
-    camera.graph.observe(zoom, requests.append)
-    await camera.share(zoom).ready()
+    camera.bridge.graph.observe(zoom, requests.append)
+    await camera.bridge.share(zoom).ready()
 
     @office.on(STORED)
     async def follow(event: mf.Event[int]) -> None:

@@ -103,11 +103,11 @@ async def test_what_needs_a_checkpoint_is_rejected_and_installs_nothing(
         pilot.plan_join("join", JoinInput(SPEEDS), JoinInput(OTHERS), within="1s").install(max, TOTALS)
     with pytest.raises(GrantDenied):
         pilot.pipeline("back")(lambda graph: graph.pipe(OTHERS).into(SPEEDS))
-    assert not pilot.graph.operators()
+    assert not pilot.bridge.graph.operators()
     pilot.pipeline("totals")(totals)
     with pytest.raises(WiringError, match="would mix their events on .*steps"):
         pilot.pipeline("again")(totals)
-    assert len(pilot.graph.operators()) == 2
+    assert len(pilot.bridge.graph.operators()) == 2
 
 
 def test_the_error_of_a_function_reaches_the_caller_also_after_it_has_started_a_network() -> None:
@@ -152,20 +152,20 @@ async def test_actors_start_beside_the_event_loop_and_stop_with_their_pipeline(
     mesh = simulated_mesh
     mesh.allow_failures("ZeroDivisionError")
     rover, pilot = await mesh.start("rover", "pilot")
-    edges = len(pilot.graph.flow.edges())
+    edges = len(pilot.bridge.graph.flow.edges())
     # This one is closed while its actor starts.
     starting = pilot.pipeline("model")(with_actor(Model))
     await mesh.advance(1)
     assert starting.state == "starting"
     await starting.close()
-    assert len(pilot.graph.flow.edges()) == edges + 1, "only the output stays shared"
+    assert len(pilot.bridge.graph.flow.edges()) == edges + 1, "only the output stays shared"
     consumer = await pilot.pipeline("model")(with_actor(Model)).ready()
     assert await send(mesh, rover, 10, 0, 20) == [10, 5]
     assert consumer.counters == {"read": 3, "published": 2, "failed": 1, "late": 0}
     await send(mesh, rover, *[1] * 100)
     await mesh.stop("pilot")
     assert "events wait for its actors" in caplog.text
-    assert not pilot.graph.operators()
+    assert not pilot.bridge.graph.operators()
     assert not [thread for thread in threading.enumerate() if "model" in thread.name]
 
 
@@ -182,7 +182,7 @@ async def test_an_actor_that_cannot_start_fails_only_its_pipeline(simulated_mesh
         await consumer.ready()
     await mesh.advance(3)
     assert "no weights" in str((await mesh.status()).problems)
-    assert not pilot.graph.operators()
+    assert not pilot.bridge.graph.operators()
     await consumer.close()
 
 

@@ -41,8 +41,8 @@ async def test_replicas_publish_call_stream_pipe_and_read_history(simulated_mesh
     first, second = await mesh.start("first", "second")
     orders = second.stream(ORDERS)
     alarms: list[mf.Event[float]] = []
-    van.read(SILENT)
-    van.graph.observe(SILENT, alarms.append)
+    van.bridge.read(SILENT)
+    van.bridge.graph.observe(SILENT, alarms.append)
     order = Order("a", 5)
     await first.publish(ORDERS, order, key=order.id, until="broker")
     assert (await anext(orders)).value == order

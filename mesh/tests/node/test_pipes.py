@@ -60,7 +60,7 @@ async def test_what_cannot_be_a_consumer_is_refused(simulated_mesh: SimulatedMes
     with pytest.raises(WiringError, match="foreign-key join"):
         looked_up.scan(mf.sum_()).into(BILLS, partitions=2, by={FEES: mf.value, SILENT: None})
     with pytest.raises(WiringError, match="node.pipe"):
-        office.graph.pipe(FEES).into(BILLS, retry=mf.Retry(2))
+        office.bridge.graph.pipe(FEES).into(BILLS, retry=mf.Retry(2))
     office.pipe(FEES).into(BILLS)
     with pytest.raises(WiringError, match="name="):
         office.pipe(FEES).map(abs).into(BILLS)
@@ -98,19 +98,19 @@ async def test_a_consumer_reads_and_publishes_live_and_latest_routes(
 
 async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: SimulatedMesh) -> None:
     async def publish_all_keys() -> None:
-        north.graph.publish_many(FEES.of("north"), list(range(1000)))
+        north.bridge.graph.publish_many(FEES.of("north"), list(range(1000)))
         await mesh.advance(1)
 
     mesh = simulated_mesh
     north, office = await mesh.start("north", "office")
-    bridge = north.share(FEES.of("north"))
+    bridge = north.bridge.share(FEES.of("north"))
     consumer = office.pipe(FEES).key_by(mf.value).window(width="1h", aggregate=mf.sum_()).into(BILLS)
     checkpoints = set[int]()
     for _ in range(30):
         await publish_all_keys()
         checkpoints.add(consumer.counters["read"])
     assert len(checkpoints) <= 6
-    north.graph.publish_many(FEES.of("north"), list(range(1000)))
+    north.bridge.graph.publish_many(FEES.of("north"), list(range(1000)))
     await bridge.reached("processed", 3)
 
 

@@ -76,7 +76,7 @@ class Placed:
         self.nodes = nodes
         self.placements = [kind(node) for node in nodes]
         self.nets = [
-            Network(node.graph, "edge", placement=one)
+            Network(node.bridge.graph, "edge", placement=one)
             for node, one in zip(nodes, self.placements, strict=True)
         ]
         self.observers = ExitStack()
@@ -150,8 +150,8 @@ class Saved:
         """Return a list that gets what an output has stored."""
         values = list[Any]()
         linked = self.link(port, kind, is_input=False)
-        self.nodes[1].graph.observe(linked, lambda event: values.append(event.value))
-        self.nodes[1].read(linked)
+        self.nodes[1].bridge.graph.observe(linked, lambda event: values.append(event.value))
+        self.nodes[1].bridge.read(linked)
         return values
 
     def start(self, *places: int) -> None:
@@ -225,13 +225,13 @@ def test_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow: FlowPol
     with closing(Placed(nodes, name, chain(flow=flow))) as placed:
         found = placed.results("b.out")
         placed.start()
-        assert [[info.name for info in node.graph.operators()] for node in nodes] == [
+        assert [[info.name for info in node.bridge.graph.operators()] for node in nodes] == [
             [f"edge/{name}.a"],
             [f"edge/{name}.b"],
         ]
         placed.publish("a.in", 7)
         eventually(lambda: found == [(7, 0)])
-        last = nodes[1].graph.latest(placed.nets[1].route(f"{name}.b.out"))
+        last = nodes[1].bridge.graph.latest(placed.nets[1].route(f"{name}.b.out"))
         assert last is not None
         cause = nodes[1].diagnostics.why(last.id).result()
         while cause.causes:
@@ -274,9 +274,9 @@ def test_a_reader_that_comes_late_stops_or_is_edited_misses_and_repeats_nothing(
         numbers = saved.link("a.in", int, is_input=True)
         outputs = saved.stored("b.out", tuple[int, int])
         saved.start(0)
-        nodes[0].share(numbers)
+        nodes[0].bridge.share(numbers)
         for turn in range(4):
-            nodes[0].graph.publish_many(numbers, range(turn * 200, turn * 200 + 200))
+            nodes[0].bridge.graph.publish_many(numbers, range(turn * 200, turn * 200 + 200))
             saved.start(1)
             eventually(lambda: len(outputs) > turn * 200)  # noqa: B023 - it is called at once
             saved.close(1)
@@ -382,10 +382,10 @@ def test_two_nodes_that_wait_for_each_other_do_not_stall(nodes: Nodes) -> None:
     inner.connect("b.out", "c.in")
     with closing(Saved(nodes, "cycle", inner, capacity=8)) as saved:
         numbers = saved.link("a.in", int, is_input=True)
-        nodes[0].share(numbers)
+        nodes[0].bridge.share(numbers)
         # In the order of the store, all of these come before the first event that returns.
-        nodes[0].graph.publish_many(numbers, range(60))
-        nodes[0].share(numbers).reached("broker").result()
+        nodes[0].bridge.graph.publish_many(numbers, range(60))
+        nodes[0].bridge.share(numbers).reached("broker").result()
         saved.start()
         eventually(lambda: saved.results["c.out"] == list(range(60)), saved.results)
 
@@ -436,7 +436,7 @@ def test_options_that_cannot_work_are_refused(nodes: Nodes) -> None:
     with pytest.raises(WiringError, match="cannot move to another"):
         nodes[0].pipeline("refused", failover=True)(install)
     with pytest.raises(WiringError, match="is live"):
-        install(nodes[0].graph, retention="1d")
+        install(nodes[0].bridge.graph, retention="1d")
 
 
 @pytest.mark.covers("R18")
@@ -455,11 +455,11 @@ def test_a_live_connection_does_not_begin_with_an_earlier_event(nodes: Nodes) ->
 @pytest.mark.covers("R45")
 def test_without_a_grant_nothing_is_installed(nodes: Nodes) -> None:
     placement = NodePlacement(nodes[0])
-    net = Network(nodes[0].graph, "foreign", placement=placement)
+    net = Network(nodes[0].bridge.graph, "foreign", placement=placement)
     net.add("x", chain())
     with pytest.raises(GrantDenied, match="OWN"):
         net.start()
-    assert (nodes[0].graph.operators(), placement.bridges) == ([], [])
+    assert (nodes[0].bridge.graph.operators(), placement.bridges) == ([], [])
 
 
 @pytest.mark.covers("R45")

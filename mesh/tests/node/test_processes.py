@@ -62,15 +62,15 @@ def in_child(work: Callable[[], None]) -> int:
 @pytest.mark.real_server("real processes")
 def test_a_node_in_a_forked_child_raises_an_error_and_the_parent_goes_on(mesh: LocalMesh) -> None:
     with mesh.node("hub"), mesh.node("worker") as worker, mesh.node("reader") as reader:
-        bridge = worker.share(NUMBER)
+        bridge = worker.bridge.share(NUMBER)
         bridge.ready().result(WAIT_S)
-        worker.graph.publish(NUMBER, 1)
+        worker.bridge.graph.publish(NUMBER, 1)
         uses: list[Callable[[], object]] = [
-            lambda: worker.graph.publish(NUMBER, 2),
-            lambda: worker.graph.publish_many(NUMBER, [2, 3]),
-            lambda: worker.graph.observe(NUMBER, print),
-            lambda: worker.share(NUMBER),
-            lambda: worker.read(NUMBER),
+            lambda: worker.bridge.graph.publish(NUMBER, 2),
+            lambda: worker.bridge.graph.publish_many(NUMBER, [2, 3]),
+            lambda: worker.bridge.graph.observe(NUMBER, print),
+            lambda: worker.bridge.share(NUMBER),
+            lambda: worker.bridge.read(NUMBER),
             lambda: worker.admin.query_all(REPORT, ReportQuery()),
             lambda: bridge.ready(),
             lambda: bridge.close(),
@@ -79,9 +79,9 @@ def test_a_node_in_a_forked_child_raises_an_error_and_the_parent_goes_on(mesh: L
         assert in_child(lambda: worker.__exit__(None, None, None)) == 0, (
             "leaving the block does nothing there"
         )
-        reader.read(NUMBER).ready().result(WAIT_S)
-        stream = reader.graph.stream(NUMBER).blocking(WAIT_S)
-        worker.graph.publish(NUMBER, 4)
+        reader.bridge.read(NUMBER).ready().result(WAIT_S)
+        stream = reader.bridge.graph.stream(NUMBER).blocking(WAIT_S)
+        worker.bridge.graph.publish(NUMBER, 4)
         assert [next(stream).value, next(stream).value] == [1, 4]
 
 

@@ -73,8 +73,8 @@ async def test_one_replica_handles_each_event_and_the_outbox_of_a_killed_one_is_
     assert handled == [(0, shop.id), (1, handling.id), (2, other.id)]
 
     orders: list[int] = []
-    office.graph.observe(ORDERS, lambda event: orders.append(event.value))
-    office.read(ORDERS)
+    office.bridge.graph.observe(ORDERS, lambda event: orders.append(event.value))
+    office.bridge.read(ORDERS)
     await mesh.until(lambda: len(orders) == 2)
     assert orders == [10, 11]
     await mesh.advance(15)
@@ -162,10 +162,10 @@ async def test_replicas_gain_and_lose_permissions_with_their_member_and_are_reti
     await add_workers(mesh)
     workers = await mesh.start("first", "second")
     # The key of this event ended before the replica began.
-    workers[0].read(PRICES)
-    await mesh.until(lambda: workers[0].graph.latest(PRICES))
+    workers[0].bridge.read(PRICES)
+    await mesh.until(lambda: workers[0].bridge.graph.latest(PRICES))
     with pytest.raises(GrantDenied):
-        workers[0].read(SECRET)
+        workers[0].bridge.read(SECRET)
 
     issued = await mesh.command(f"grant issue shop {SECRET.text} --action reads --for 2h --json")
     await mesh.until(lambda: all(may_read(worker, SECRET) for worker in workers))

@@ -25,10 +25,10 @@ async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.node.introspection.route_tables.PAGE_BYTES", 16 * 1024)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
-        streams = [hub.graph.stream(r) for r in ROUTES]
+        streams = [hub.bridge.graph.stream(r) for r in ROUTES]
         for r in ROUTES:
-            hub.graph.publish_many(r, range(20))
-            hub.share(r)
+            hub.bridge.graph.publish_many(r, range(20))
+            hub.bridge.share(r)
         report = await operator.admin.query(REPORT, ReportQuery(), node="hub", timeout=WAIT_S)
         assert (report.shared, report.totals.pending) == (len(streams), 20 * len(streams))
         assert sum(
@@ -51,10 +51,10 @@ async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
 
 async def test_a_large_value_is_shown_by_its_size(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
-        await hub.share(FRAMES).ready(WAIT_S)
-        await panel.read(FRAMES).ready(WAIT_S)
-        event = hub.graph.publish(FRAMES, bytes(600_000), key="left")
-        await until(lambda: panel.graph.latest(FRAMES))
+        await hub.bridge.share(FRAMES).ready(WAIT_S)
+        await panel.bridge.read(FRAMES).ready(WAIT_S)
+        event = hub.bridge.graph.publish(FRAMES, bytes(600_000), key="left")
+        await until(lambda: panel.bridge.graph.latest(FRAMES))
         latest = (await panel.admin.query(LATEST, LatestQuery(FRAMES.text), node="hub", timeout=WAIT_S)).event
         assert latest is not None and (latest.id, latest.value, latest.omitted_bytes) == (
             event.id,
@@ -74,10 +74,10 @@ async def test_the_sums_of_many_routes_are_used_again_but_reported_problems_are_
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.node.introspection.reporter.MANY_ROWS", 1)
     async with mesh.node("hub") as hub:
-        streams = [hub.graph.stream(r) for r in ROUTES]
+        streams = [hub.bridge.graph.stream(r) for r in ROUTES]
         assert (await hub.diagnostics.report()).totals.pending == 0
-        hub.graph.publish(ROUTES[0], 1)
-        hub.graph.problems.report("database", "it is down")
+        hub.bridge.graph.publish(ROUTES[0], 1)
+        hub.bridge.graph.problems.report("database", "it is down")
         report = await hub.diagnostics.report()
         assert (report.totals.pending, streams[0].counters.pending) == (0, 1)
         assert "hub: it is down" in [problem.text for problem in report.problems]

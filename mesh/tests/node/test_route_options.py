@@ -36,8 +36,8 @@ async def test_the_retention_and_the_compression_of_a_route_reach_the_store(
         "shop/sales/small", str, retention="1h", retention_bytes=2**21, retention_events=5000, compress=True
     )
     for route in (STORED, small):
-        shared = shop.share(route)
-        shop.graph.publish_many(route, [ORDER] * 200)
+        shared = shop.bridge.share(route)
+        shop.bridge.graph.publish_many(route, [ORDER] * 200)
         await shared.reached("broker")
     assert await bytes_per_event(mesh, small) < 20 < len(ORDER) < await bytes_per_event(mesh, STORED)
     shown = (await mesh.command(f"route show {small.text} --json")).json
@@ -48,14 +48,14 @@ async def test_the_retention_and_the_compression_of_a_route_reach_the_store(
 async def test_an_open_mesh_allows_failover_without_rules(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     shop, first, second = await mesh.start("shop", "first", "second")
-    shared = shop.share(STORED)
+    shared = shop.bridge.share(STORED)
     copies: list[str] = []
     shop.on(COPIES, name="count")(copies.append)
     for worker in (first, second):
         worker.pipeline("copy", failover=True)(lambda graph: graph.pipe(STORED).into(COPIES))
         await mesh.advance(3)
     for count in (200, 400):
-        shop.graph.publish_many(STORED, [ORDER] * 200)
+        shop.bridge.graph.publish_many(STORED, [ORDER] * 200)
         await shared.reached("broker")
         await mesh.until(lambda count=count: len(copies) == count)  # type: ignore[misc]
         if count == 200:
@@ -76,7 +76,7 @@ async def test_live_readers_of_a_durable_route_have_a_problem(simulated_mesh: Si
     mesh = simulated_mesh
     shop, office, *readers = await mesh.start("shop", "office", *_readers(LIVE))
     attached = [_readers(LIVE)[node.name](node) for node in readers]
-    bridge = office.read(LIVE)
+    bridge = office.bridge.read(LIVE)
     await mesh.advance(10)
     assert not await problems(mesh)
     await shop.publish(STORED, ORDER, until="broker")

@@ -336,9 +336,9 @@ def node_of(mesh: SimulatedMesh, name: str) -> mf.Node:
 async def produce(mesh: SimulatedMesh, case: Case, routes: Routes) -> None:
     sensor = node_of(mesh, "sensor")
     for route in case.inputs(routes):
-        await sensor.share(route).ready()
+        await sensor.bridge.share(route).ready()
     await mesh.advance(1)
-    for pause_s in case.play(routes, sensor.graph):
+    for pause_s in case.play(routes, sensor.bridge.graph):
         await mesh.advance(pause_s)
     await mesh.advance(2)
 

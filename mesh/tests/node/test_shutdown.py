@@ -97,7 +97,10 @@ class Billing:
             "map": lambda: node.pipe(ORDERS).map(charge_in_thread).into(RESULTS, name="charge"),
             "actor": lambda: node.pipeline("charge")(install),
             "live": lambda: node.on(LIVE_ORDERS)(charge),
-            "observer": lambda: (node.graph.observe(LIVE_ORDERS, observe), node.read(LIVE_ORDERS)),
+            "observer": lambda: (
+                node.bridge.graph.observe(LIVE_ORDERS, observe),
+                node.bridge.read(LIVE_ORDERS),
+            ),
             "call": lambda: node.serve(CHARGE, concurrency=1)(charge),
         }
         declarations[self.kind]()

@@ -44,7 +44,7 @@ ORDERS = mf.route("shop/sales/orders", int, retention="1d")
 async def append(node: Node, *values: Any, producer: str = "till", secret: str = "") -> list[str]:
     """Append numbers, each of which is its own sequence number."""
     principal = await node.tokens.authenticate(secret) if secret else None
-    events = await node.append(
+    events = await node.bridge.append(
         ORDERS, [(value, {}) for value in values], producer=producer, sequence=values[0], principal=principal
     )
     return [event.id for event in events]
@@ -93,13 +93,13 @@ async def test_reused_numbers_are_rejected_by_a_node_that_does_not_remember_them
     secret = (await simulated_mesh.command("token create sales --role till")).out.split()[0]
     ids = [await append(a, number, secret=secret) for number in range(1, 11)]
     if second == "indexed":
-        await a.append(ORDERS, [(0, {"key": f"{number:0200}"}) for number in range(1000)])
+        await a.bridge.append(ORDERS, [(0, {"key": f"{number:0200}"}) for number in range(1000)])
     node = {"many batches later": a, "another node": b}.get(second) or await simulated_mesh.restart("a")
     principal = await node.tokens.authenticate(secret)
     others: list[tuple[int, Any]] = [(-2, {}), (2, {"key": "k"}), (2, {"device": "d"}), (2, {"time": 5})]
     for record in others:
         with pytest.raises(Fenced, match="sequence number 2 "):
-            await node.append(ORDERS, [record], producer="till", sequence=2, principal=principal)
+            await node.bridge.append(ORDERS, [record], producer="till", sequence=2, principal=principal)
     assert await append(node, 2, secret=secret) == ids[1]
     await asyncio.gather(*(append(node, number, secret=secret) for number in (11, 12, 13)))
     assert [value for value in (await read(b))[0] if value] == list(range(1, 14))
@@ -115,7 +115,7 @@ async def test_a_client_cannot_reuse_the_number_that_it_last_sent_to_another_nod
     await simulated_mesh.advance("5s")
     principal = await a.tokens.authenticate(secret)
     with pytest.raises(Fenced):
-        await a.append(ORDERS, [(-2, {})], producer="till", sequence=2, principal=principal)
+        await a.bridge.append(ORDERS, [(-2, {})], producer="till", sequence=2, principal=principal)
 
 
 async def test_a_later_node_with_reads_since_rejects_reused_numbers(simulated_mesh: SimulatedMesh) -> None:
@@ -130,7 +130,7 @@ async def test_a_later_node_with_reads_since_rejects_reused_numbers(simulated_me
     b = await simulated_mesh.start("b")
     principal = await b.tokens.authenticate(secret)
     with pytest.raises(Fenced):
-        await b.append(ORDERS, [(-1, {})], producer="till", sequence=1, principal=principal)
+        await b.bridge.append(ORDERS, [(-1, {})], producer="till", sequence=1, principal=principal)
     assert await append(b, 1, secret=secret) == ids
 
 
@@ -138,12 +138,12 @@ async def test_a_producer_cannot_restart_at_a_number_that_has_expired(simulated_
     route = mf.route(ORDERS.text, int, retention="1d", retention_events=2)
     a, b = await simulated_mesh.start("a", "b")
     for number in range(1, 6):
-        await a.append(route, [(number, {})], producer="till", sequence=number)
+        await a.bridge.append(route, [(number, {})], producer="till", sequence=number)
         await simulated_mesh.advance("30s")
     assert (await b.history(route))[0].value > 1
     a = await simulated_mesh.restart("a")
     with pytest.raises(Fenced):
-        await a.append(route, [(-1, {})], producer="till", sequence=1)
+        await a.bridge.append(route, [(-1, {})], producer="till", sequence=1)
 
 
 async def test_without_the_voters_a_producer_can_only_continue_its_last_batch(
@@ -156,10 +156,12 @@ async def test_without_the_voters_a_producer_can_only_continue_its_last_batch(
     principal = await a.tokens.authenticate(secret)
     with simulated_mesh.disconnect("hub"):
         with pytest.raises(TransportTimeout, match="could not check the sequence numbers"):
-            await a.append(ORDERS, [(-1, {})], producer="other", sequence=1, principal=principal)
+            await a.bridge.append(ORDERS, [(-1, {})], producer="other", sequence=1, principal=principal)
         await asyncio.gather(*(append(a, number, secret=secret) for number in (2, 3, 4)))
     with pytest.raises(Fenced):
-        await a.append(ORDERS, [(-1, {})], producer="other", sequence=1, principal=principal, timeout="2m")
+        await a.bridge.append(
+            ORDERS, [(-1, {})], producer="other", sequence=1, principal=principal, timeout="2m"
+        )
     assert (await read(b))[0] == [1, 1, 2, 3, 4]
 
 

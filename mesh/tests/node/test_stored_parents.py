@@ -111,7 +111,7 @@ async def test_overlapping_windows_of_one_key_name_each_input_once(simulated_mes
     press, panel = await simulated_mesh.start("press", "panel")
     rows = panel.stream(ROWS)
     await start(simulated_mesh, "worker-a", build)
-    readings = await press.append(LOAD, [(1.0, {"key": key}) for key in "ab" * 70])
+    readings = await press.bridge.append(LOAD, [(1.0, {"key": key}) for key in "ab" * 70])
     row = await anext(rows)
     assert (row.parents, row.taints) == ([reading.id for reading in readings[::2]], [])
 
@@ -186,7 +186,7 @@ async def test_a_handler_publishes_with_the_events_of_its_call_as_parents(
     @worker.on(LOAD, batch=3, linger="1s")
     async def total(values: list[float]) -> None:
         await worker.publish(ROWS, 1.0)
-        await worker.append(ROWS, [(2.0, {})])
+        await worker.bridge.append(ROWS, [(2.0, {})])
         await worker.publish(ROWS, 3.0, parents=[])
         later.append(asyncio.create_task(afterwards()))
 
@@ -213,7 +213,7 @@ async def test_the_result_of_a_queue_has_its_job_as_parent(simulated_mesh: Simul
 async def test_a_local_route_of_a_node_needs_no_grant(simulated_mesh: SimulatedMesh) -> None:
     press, worker = await simulated_mesh.start("press", "worker-a")
     reading = await press.publish(LOAD, 812.0, until="broker")
-    step = worker.graph.publish(FIRST, 1.0, parents=[reading])
+    step = worker.bridge.graph.publish(FIRST, 1.0, parents=[reading])
     row = await worker.publish(ROWS, 1.0, parents=[step], until="broker")
     text = (await simulated_mesh.command(f"why {row.id}")).out
     assert "refused" not in text and "(reported by worker-a)" in text and "= 812.0 on press" in text

@@ -18,8 +18,8 @@ LEVEL = mf.route("meter/line/level", int)
 
 async def publish(meter: mf.Node, *times: int) -> None:
     """Store one batch, whose values are their event times."""
-    bridge = meter.share(DAYS)
-    meter.graph.publish_many(DAYS, list(times), times=list(times))
+    bridge = meter.bridge.share(DAYS)
+    meter.bridge.graph.publish_many(DAYS, list(times), times=list(times))
     await bridge.reached("broker")
 
 
@@ -63,6 +63,6 @@ async def test_a_position_needs_stored_events(simulated_mesh: SimulatedMesh) -> 
     office = await simulated_mesh.start("office")
     with pytest.raises(WiringError, match="since= does not apply"):
         office.stream(LEVEL, since="first")
-    for pipeline in (office.pipe(LEVEL), office.graph.pipe(DAYS)):
+    for pipeline in (office.pipe(LEVEL), office.bridge.graph.pipe(DAYS)):
         with pytest.raises(WiringError, match="since= does not apply"):
             pipeline.stream(since="first")

@@ -75,7 +75,7 @@ def test_a_script_is_warned_only_of_calls_that_did_not_succeed(
             edge.publish(mf.route("edge/tank/flow", int), 1)
         assert "nobody waited" not in caplog.text
         with mesh.node("edge") as edge:
-            reply = edge.append(mf.route(LITRES.text, str, retention="7d"), [("a", {})])
+            reply = edge.bridge.append(mf.route(LITRES.text, str, retention="7d"), [("a", {})])
         assert "nobody waited" in caplog.text, reply
 
 

@@ -48,21 +48,21 @@ async def test_each_kind_of_consumer_is_named_until_it_closes_or_its_input_is_de
     load = stored("press/line/load")
     live = mf.route("press/line/live", int)
     own = mf.route("office/line/own", int)
-    await offline.share(stored("offline/line/quiet")).ready()
+    await offline.bridge.share(stored("offline/line/quiet")).ready()
     await offline.publish(mf.route("offline/line/live", int), 1)
     await simulated_mesh.advance(3)
     await simulated_mesh.stop(offline)
     office.on(stored("offline/line/quiet"), name="quiet")(ignore)
     office.on(mf.route("offline/line/live", int), name="offline")(ignore)
     office.on(own, name="own")(ignore)
-    office.graph.publish(own, 1)
+    office.bridge.graph.publish(own, 1)
     office.on(load, name="handler")(ignore)
     office.pipe(load).into(stored("office/line/copy"), name="pipeline")
     office.queue("queue", load)
     office.pipe(live).into(mf.route("office/line/live", int), name="live-pipeline")
     handler = office.on(live, name="live")(ignore)
     assert await warned(simulated_mesh) == {"handler", "pipeline", "queue", "live", "live-pipeline"}
-    press.share(load)
+    press.bridge.share(load)
     await handler.close()
     assert await warned(simulated_mesh) == {"live-pipeline"}
 
@@ -99,7 +99,7 @@ async def test_a_link_declares_what_it_has_received_or_accepts_by_name(
     fuel, quiet, rare, unsent = (stored(f"engine/main/{name}") for name in ("fuel", "quiet", "rare", "oil"))
     await engine.publish(fuel, 1)
     await engine.publish(unsent, 1)
-    engine.share(quiet)
+    engine.bridge.share(quiet)
     inputs = {
         "received": fuel.at_site("ship"),
         "all-sites": fuel.at_site("*"),

@@ -130,12 +130,12 @@ async def test_a_clone_that_has_never_heard_the_other_copy_stores_nothing_until_
     received: list[int] = []
 
     async def meter(node: Node, stop: asyncio.Event) -> None:
-        node.share(totals)
+        node.bridge.share(totals)
 
     panel = await mesh.start("panel")
-    panel.graph.observe(totals, lambda event: received.append(event.value))
+    panel.bridge.graph.observe(totals, lambda event: received.append(event.value))
     await mesh.stop(await mesh.start(("edge", meter)))
-    await panel.read(totals).ready()
+    await panel.bridge.read(totals).ready()
     mesh.clone("edge", "image")
     edge = await mesh.start("edge")
     await mesh.advance(2)
@@ -144,12 +144,12 @@ async def test_a_clone_that_has_never_heard_the_other_copy_stores_nothing_until_
         await mesh.advance(2)
         await mesh.stop("image")
     await mesh.advance(10)
-    edge.graph.publish(totals, 1)
+    edge.bridge.graph.publish(totals, 1)
     await mesh.advance(5)
-    (await mesh.restart("edge")).graph.publish(totals, 2)
+    (await mesh.restart("edge")).bridge.graph.publish(totals, 2)
     await mesh.advance(10)
     assert received == []
-    await mesh.command(f"node decide edge {edge.graph.incarnation.hex()}")
+    await mesh.command(f"node decide edge {edge.bridge.graph.incarnation.hex()}")
     await mesh.until(lambda: received == [1, 2], 60)
 
 
@@ -158,7 +158,7 @@ async def test_an_image_from_before_a_new_wrapping_key_comes_back(simulated_mesh
     await mesh.stop(await mesh.start("edge"))
     mesh.clone("edge", "image")
     edge = await mesh.start("edge")
-    await edge.share(SECRET).ready()
+    await edge.bridge.share(SECRET).ready()
     await mesh.command(f"key shred {SECRET.text} 1", check=False)
     await mesh.until(lambda: parts_of(edge).me.wrap_record)
     await mesh.advance(2)

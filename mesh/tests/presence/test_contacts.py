@@ -34,8 +34,8 @@ async def test_a_reader_hears_the_owner_of_its_route_and_of_that_route_alone(mes
         mesh.node("other") as other,
     ):
         for r in (PRESSURE, LEVEL):
-            await edge.share(r).ready(WAIT_S)
-        await panel.read(PRESSURE).ready(WAIT_S)
+            await edge.bridge.share(r).ready(WAIT_S)
+        await panel.bridge.read(PRESSURE).ready(WAIT_S)
         tags = {node.name: parts_of(node).me.identity.tag for node in (hub, edge, panel, other)}
         heard = parts_of(panel).trust.directory.last(tags["edge"])
         assert heard is not None and [one.address for one in heard.routes] == [PRESSURE.address]
@@ -73,13 +73,13 @@ async def test_the_server_lets_nobody_but_voters_hear_the_heartbeats_of_others(m
 
 async def test_an_owner_that_starts_after_its_reader_loses_no_event(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("panel") as panel:
-        bridge = panel.read(PRESSURE)
+        bridge = panel.bridge.read(PRESSURE)
         seen: list[int] = []
-        panel.graph.observe(PRESSURE, lambda event: seen.append(event.value))
+        panel.bridge.graph.observe(PRESSURE, lambda event: seen.append(event.value))
         async with mesh.node("edge") as edge:
-            await edge.share(PRESSURE).ready(WAIT_S)
+            await edge.bridge.share(PRESSURE).ready(WAIT_S)
             for number in range(100):
-                edge.graph.publish(PRESSURE, number)
+                edge.bridge.graph.publish(PRESSURE, number)
             await until(lambda: seen and seen[-1] == 99)
             assert seen == list(range(100))
             await bridge.ready(WAIT_S)
@@ -87,12 +87,12 @@ async def test_an_owner_that_starts_after_its_reader_loses_no_event(mesh: LocalM
 
 async def test_an_owner_that_was_started_again_is_met_again(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("panel") as panel:
-        bridge = panel.read(PRESSURE)
+        bridge = panel.bridge.read(PRESSURE)
         for life in range(2):
             async with mesh.node("edge") as edge:
-                await edge.share(PRESSURE).ready(WAIT_S)
-                edge.graph.publish(PRESSURE, life)
-                await until(lambda: (last := panel.graph.latest(PRESSURE)) and last.value == life)  # noqa: B023
+                await edge.bridge.share(PRESSURE).ready(WAIT_S)
+                edge.bridge.graph.publish(PRESSURE, life)
+                await until(lambda: (last := panel.bridge.graph.latest(PRESSURE)) and last.value == life)  # noqa: B023
                 await until(lambda: parts_of(panel).trust.directory.alive(parts_of(edge).me.identity.tag))
         assert bridge.state == "ready"
 
@@ -100,11 +100,11 @@ async def test_an_owner_that_was_started_again_is_met_again(mesh: LocalMesh) -> 
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_command_follows_a_route_without_being_a_member(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(PRESSURE).ready(WAIT_S)
+        await edge.bridge.share(PRESSURE).ready(WAIT_S)
 
         async def publish() -> None:
             while True:
-                edge.graph.publish(PRESSURE, 7)
+                edge.bridge.graph.publish(PRESSURE, 7)
                 await asyncio.sleep(POLL_S)
 
         job = asyncio.create_task(publish())
@@ -126,7 +126,7 @@ async def test_a_member_is_found_by_its_name_though_nobody_here_hears_it(mesh: L
 
 async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        await edge.share(PRESSURE).ready(WAIT_S)
+        await edge.bridge.share(PRESSURE).ready(WAIT_S)
         contacts = parts_of(edge).presence.contacts
         tags = [number.to_bytes(8, "big") for number in range(RECIPIENTS_MAX + 1)]
         contacts.audience.introduced = {tag: {RouteUse("d", PRESSURE.address)} for tag in tags}
@@ -137,8 +137,8 @@ async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -
 
 async def test_who_reads_no_more_is_not_taken_for_silent(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
-        await edge.share(PRESSURE).ready(WAIT_S)
-        bridge = panel.read(PRESSURE)
+        await edge.bridge.share(PRESSURE).ready(WAIT_S)
+        bridge = panel.bridge.read(PRESSURE)
         await bridge.ready(WAIT_S)
         theirs = parts_of(panel).me.identity.tag
         await until(lambda: parts_of(edge).trust.directory.alive(theirs))
@@ -153,8 +153,8 @@ async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_t
 ) -> None:
     pulse = route("hub", "line", "pulse", schema=Schema.int())
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
-        await hub.share(pulse).ready(WAIT_S)
-        await panel.read(pulse).ready(WAIT_S)
+        await hub.bridge.share(pulse).ready(WAIT_S)
+        await panel.bridge.read(pulse).ready(WAIT_S)
         directory = parts_of(panel).trust.directory
         theirs = parts_of(hub).me.identity.tag
         counter = parts_of(hub).presence.heartbeats._counter
@@ -165,25 +165,25 @@ async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_t
 
 async def test_a_route_may_be_shared_while_a_heartbeat_is_composed(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(PRESSURE).ready(WAIT_S)
+        await edge.bridge.share(PRESSURE).ready(WAIT_S)
         bridge = parts_of(edge).bridges.outgoing[PRESSURE.address]
         tally = bridge.tally
         # As another thread does.
-        vars(bridge)["tally"] = lambda: (edge.share(LEVEL), tally())[1]
-        edge.graph.publish(PRESSURE, 1)
+        vars(bridge)["tally"] = lambda: (edge.bridge.share(LEVEL), tally())[1]
+        edge.bridge.graph.publish(PRESSURE, 1)
         await parts_of(edge).presence.heartbeats.beat()
         del vars(bridge)["tally"]
-        await hub.read(LEVEL).ready(WAIT_S)
+        await hub.bridge.read(LEVEL).ready(WAIT_S)
 
 
 async def test_a_quiet_route_skips_heartbeats_until_a_reader_limits_its_producer(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
-        await edge.share(LEVEL).ready(WAIT_S)
-        await panel.read(LEVEL).ready(WAIT_S)
+        await edge.bridge.share(LEVEL).ready(WAIT_S)
+        await panel.bridge.read(LEVEL).ready(WAIT_S)
         bridges = parts_of(panel).bridges
-        producer = Producer(edge.graph.producer, edge.graph.incarnation)
+        producer = Producer(edge.bridge.graph.producer, edge.bridge.graph.incarnation)
         bridge = bridges.incoming[LEVEL.address]
         monkeypatch.setattr(bridge, "on_tally", spy := Mock(wraps=bridge.on_tally))
 
@@ -195,7 +195,7 @@ async def test_a_quiet_route_skips_heartbeats_until_a_reader_limits_its_producer
             return spy.call_count
 
         await until(lambda: visits() == 1)
-        with panel.graph.stream(LEVEL, capacity=4, overflow="block"):
+        with panel.bridge.graph.stream(LEVEL, capacity=4, overflow="block"):
             visits()
             assert visits() == QUIET_BEATS
             await until(lambda: bridge.counters["credit_words"])

@@ -101,7 +101,7 @@ def test_changes_cannot_make_a_heartbeat_grow_without_limit(field: str) -> None:
 async def test_changes_cannot_add_a_route_without_a_grant(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         directory = parts_of(hub).trust.directory
-        tag = intruder.graph.producer
+        tag = intruder.bridge.graph.producer
         await until(lambda: directory.alive(tag))
         own = tally(route("intruder", "line", "own", schema=Schema.int()))
         vars(parts_of(intruder).bridges)["tallies"] = lambda: [own, tally(ROUTES[0])]
@@ -113,7 +113,7 @@ async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) 
     async with contextlib.AsyncExitStack() as stack:
         async with mesh.node("hub"):
             edge = await stack.enter_async_context(mesh.node("edge"))
-            await edge.share(ROUTES[0]).ready(WAIT_S)
+            await edge.bridge.share(ROUTES[0]).ready(WAIT_S)
         async with mesh.node("hub") as hub:
             directory = parts_of(hub).trust.directory
             await until(lambda: directory.owners(ROUTES[0].address))

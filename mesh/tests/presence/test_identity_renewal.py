@@ -91,9 +91,9 @@ async def test_a_joined_nodes_identity_is_renewed_while_it_runs(mesh: LocalMesh,
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
     old = age(mesh, folder.path)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(SECRET).ready(WAIT_S)
+        await edge.bridge.share(SECRET).ready(WAIT_S)
         async with Node.open("guest", context=folder.path / "context.json") as guest:
-            await guest.read(SECRET).ready(WAIT_S)
+            await guest.bridge.read(SECRET).ready(WAIT_S)
             fresh = parts_of(guest).me.identity
             assert fresh.raw != old.raw
             assert (fresh.node_pub, fresh.login_pub, fresh.name) == (old.node_pub, old.login_pub, old.name)
@@ -106,8 +106,8 @@ async def test_a_joined_nodes_identity_is_renewed_while_it_runs(mesh: LocalMesh,
                 )
             )
             assert parts_of(hub).trust.directory.admit(old.raw).raw == fresh.raw
-            edge.graph.publish(SECRET, "still read")
-            await until(lambda: guest.read(SECRET).counters["delivered"] == 1)
+            edge.bridge.graph.publish(SECRET, "still read")
+            await until(lambda: guest.bridge.read(SECRET).counters["delivered"] == 1)
         assert read_identity(folder.path) == fresh
         # The login that asks for another has no end.
         assert jwt_expiry_s((folder.path / "narrow.jwt").read_text()) is None
@@ -142,11 +142,11 @@ async def test_a_node_that_was_away_for_longer_than_its_grants_held_gets_them_ag
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         await let_grants_end(mesh, hub, folder)
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        await edge.share(SECRET).ready(WAIT_S)
+        await edge.bridge.share(SECRET).ready(WAIT_S)
         async with Node.open("guest", context=folder.path / "context.json") as guest:
-            await guest.read(SECRET).ready(WAIT_S)
-            edge.graph.publish(SECRET, "read again")
-            await until(lambda: guest.read(SECRET).counters["delivered"] == 1)
+            await guest.bridge.read(SECRET).ready(WAIT_S)
+            edge.bridge.graph.publish(SECRET, "read again")
+            await until(lambda: guest.bridge.read(SECRET).counters["delivered"] == 1)
 
 
 async def test_what_was_revoked_is_not_given_again_when_its_revocation_is_forgotten(
@@ -176,11 +176,11 @@ async def test_the_channels_of_write_requests_use_the_renewed_identity(
     seen: list[Message] = []
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         await allow(mesh, operator, "edge", pump.address)
-        await edge.share(LAMP.request).ready(WAIT_S)
+        await edge.bridge.share(LAMP.request).ready(WAIT_S)
         async with Node.open("guest", context=folder.path / "context.json") as guest:
             fresh = parts_of(guest).me.identity
             assert fresh.raw != old.raw
-            await guest.share(pump).ready(WAIT_S)
+            await guest.bridge.share(pump).ready(WAIT_S)
             watcher = wide_open(mesh)
             await watcher.connect()
             try:

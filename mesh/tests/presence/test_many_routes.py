@@ -64,8 +64,10 @@ def sizes(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 async def publish_on_all(edge: Node, panel: Node, value: float) -> None:
     reading = Reading(*[value] * 40)
     for r in ROUTES:
-        edge.graph.publish(r, reading)
-    await until(lambda: all((event := panel.graph.latest(r)) and event.value == reading for r in ROUTES))
+        edge.bridge.graph.publish(r, reading)
+    await until(
+        lambda: all((event := panel.bridge.graph.latest(r)) and event.value == reading for r in ROUTES)
+    )
 
 
 async def test_no_message_grows_with_the_number_of_routes(
@@ -76,14 +78,14 @@ async def test_no_message_grows_with_the_number_of_routes(
     assert sum(len(r.address) for r in ROUTES) > MESSAGE_BYTES_MAX
     async with mesh.node("hub"), mesh.node("panel") as panel:
         async with mesh.node("edge") as edge:
-            await asyncio.gather(*[edge.share(r).ready(WAIT_S) for r in ROUTES])
-            readers = await asyncio.gather(*[panel.read(r).ready(WAIT_S) for r in ROUTES])
+            await asyncio.gather(*[edge.bridge.share(r).ready(WAIT_S) for r in ROUTES])
+            readers = await asyncio.gather(*[panel.bridge.read(r).ready(WAIT_S) for r in ROUTES])
             await publish_on_all(edge, panel, 1.0)
             for value, node in ((2.0, edge), (3.0, panel)):
                 node.diagnostics.transport._connection.client._transport.close()
                 await publish_on_all(edge, panel, value)
         directory = parts_of(panel).trust.directory
-        await until(lambda: (last := directory.last(edge.graph.producer)) is None or last.closing)
+        await until(lambda: (last := directory.last(edge.bridge.graph.producer)) is None or last.closing)
         rows = [row for bridge in parts_of(panel).bridges.readers() for row in bridge.flow("panel")]
         assert len(rows) == len(readers) and not any(row.unexplained or row.unknown_tail for row in rows)
         assert {row.offered for row in rows} == {3}
@@ -99,14 +101,14 @@ async def test_no_message_grows_with_the_number_of_routes(
 @pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_heartbeat_looks_only_at_routes_that_have_changed(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        await asyncio.gather(*[edge.share(r).ready(WAIT_S) for r in ROUTES[:20]])
+        await asyncio.gather(*[edge.bridge.share(r).ready(WAIT_S) for r in ROUTES[:20]])
         bridges = parts_of(edge).bridges
         before = bridges.tallies()
         with mock.patch.object(
             OutgoingBridge, "tally", autospec=True, side_effect=OutgoingBridge.tally
         ) as spy:
             assert bridges.tallies() is before and bridges.reads() is bridges.reads()
-            edge.graph.publish(ROUTES[7], Reading(*[0.0] * 40))
+            edge.bridge.graph.publish(ROUTES[7], Reading(*[0.0] * 40))
             assert [route.address for route in bridges.tallies() if route.published] == [ROUTES[7].address]
             assert spy.call_count == 1
 
@@ -116,14 +118,14 @@ async def test_contacts_that_do_not_fit_one_answer_come_in_the_next(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.voter.members.contact_handlers.CONTACTS_BYTES", 1)
     async with mesh.node("hub") as hub, mesh.node("panel") as panel, mesh.node("edge") as edge:
-        hub.read(ROUTES[0])
-        panel.read(ROUTES[0])
+        hub.bridge.read(ROUTES[0])
+        panel.bridge.read(ROUTES[0])
         await until(lambda: parts_of(hub).trust.directory.users("d", ROUTES[0].address))
-        await edge.share(ROUTES[0]).ready(WAIT_S)
+        await edge.bridge.share(ROUTES[0]).ready(WAIT_S)
         await until(
             lambda: (
                 parts_of(edge).presence.contacts.audience.introduced.keys()
-                == {hub.graph.producer, panel.graph.producer}
+                == {hub.bridge.graph.producer, panel.bridge.graph.producer}
             )
         )
 
@@ -133,7 +135,7 @@ async def test_a_node_refuses_more_routes_than_others_accept_of_it(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.live.bridges.ROUTES_MAX", 2)
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
-        for add in (edge.share, panel.read):
+        for add in (edge.bridge.share, panel.bridge.read):
             bridges = [add(r) for r in ROUTES[:2]]
             with pytest.raises(WiringError, match="at most 2 routes"):
                 add(ROUTES[2])

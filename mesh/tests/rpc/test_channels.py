@@ -61,7 +61,7 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
         twice = True
         with pytest.raises(TransportTimeout, match="may have been executed"):
             await write()
-        assert edge.graph.flow.published(LAMP.request) == 6
+        assert edge.bridge.graph.flow.published(LAMP.request) == 6
 
 
 @pytest.mark.real_server("it needs a clock that advances while code runs")
@@ -78,7 +78,7 @@ async def test_an_observer_of_requests_runs_in_the_event_loop_only_while_it_is_q
         return takes_s
 
     async with writing(mesh) as (edge, panel, shadow):
-        edge.graph.observe(LAMP.request, lambda event: shadow.report(device(event.value), cause=event))
+        edge.bridge.graph.observe(LAMP.request, lambda event: shadow.report(device(event.value), cause=event))
         values = [number * 1e-9 for number in range(QUICK_MIN + 1)]
         await asyncio.gather(*(panel.request(LAMP.request, one, timeout=WAIT_S) for one in values))
         await asyncio.gather(*(panel.request(LAMP.request, one, timeout=WAIT_S) for one in (1.0, 2.0, 0.0)))
@@ -111,12 +111,12 @@ async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
             if ".w." in subject:
                 # The subject stays the same. Only the id of the subscription is that of the heater.
                 handlers[0](Message(subject, data))
-                await until(lambda: rejected["route"] or edge.graph.flow.published(heater))
-                assert not edge.graph.flow.published(heater)
+                await until(lambda: rejected["route"] or edge.bridge.graph.flow.published(heater))
+                assert not edge.bridge.graph.flow.published(heater)
             return await request(subject, data, timeout_s=timeout_s)
 
         rejected = parts_of(edge).diagnostics.refusals.rejected
         monkeypatch.setattr(edge.diagnostics.transport, "subscribe", noting)
-        await edge.share(heater).ready(WAIT_S)
+        await edge.bridge.share(heater).ready(WAIT_S)
         monkeypatch.setattr(panel.diagnostics.transport, "request", broker)
         assert (await panel.request(LAMP.request, 1.0, timeout=WAIT_S)).value == 1.0

@@ -53,15 +53,15 @@ async def test_a_clock_that_was_wrong_while_a_node_ran_has_no_effect_once_it_is_
 ) -> None:
     start_with(monkeypatch, ())
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(LEVEL).ready(WAIT_S)
-        await hub.read(LEVEL).ready(WAIT_S)
+        await edge.bridge.share(LEVEL).ready(WAIT_S)
+        await hub.bridge.read(LEVEL).ready(WAIT_S)
         for wrong in (edge, hub):
             await arrives(edge, hub, 1)
             refused = sum(parts_of(hub).diagnostics.refusals.rejected[reason] for reason in ("clock", "age"))
             set_clock(wrong, off_s)
 
             def lost(before: int = refused) -> bool:
-                edge.graph.publish(LEVEL, 2)
+                edge.bridge.graph.publish(LEVEL, 2)
                 return (
                     sum(parts_of(hub).diagnostics.refusals.rejected[reason] for reason in ("clock", "age"))
                     > before
@@ -84,8 +84,8 @@ async def test_a_life_with_a_wrong_clock_leaves_nothing_to_the_next(
     async def right() -> None:
         start_with(monkeypatch, ())
         async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-            await edge.share(LEVEL).ready(WAIT_S)
-            await hub.read(LEVEL).ready(WAIT_S)
+            await edge.bridge.share(LEVEL).ready(WAIT_S)
+            await hub.bridge.read(LEVEL).ready(WAIT_S)
             await arrives(edge, hub, 1)
             assert parts_of(hub).sealing.opener.starts.fenced == {}
 
@@ -102,8 +102,8 @@ async def test_a_life_with_a_wrong_clock_leaves_nothing_to_the_next(
         # New keys are to begin by the voter's clock.
         await control_of(hub).policy_store.rotate(())
         async with mesh.node("edge") as edge:
-            await edge.share(LEVEL).ready(WAIT_S)
-            await hub.read(LEVEL).ready(WAIT_S)
+            await edge.bridge.share(LEVEL).ready(WAIT_S)
+            await hub.bridge.read(LEVEL).ready(WAIT_S)
             await arrives(edge, hub, 1)
     await right()
 

@@ -170,12 +170,12 @@ async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_text
         mesh.node("outsider", granted=False) as outsider,
         mesh.node("operator") as operator,
     ):
-        hub.graph.problems.report("door", "door code 4711", fix="forget 4711")
+        hub.bridge.graph.problems.report("door", "door code 4711", fix="forget 4711")
         parts_of(hub).diagnostics.problems.report("reader", "door code 4711", severity="warning")
         code = route("hub", "door", "code", schema=Schema.str())
-        hub.graph.observe(code, lambda event: float(event.value))
-        hub.graph.publish(code, "door code 4711")
-        await until(lambda: hub.graph.failures()[0])
+        hub.bridge.graph.observe(code, lambda event: float(event.value))
+        hub.bridge.graph.publish(code, "door code 4711")
+        await until(lambda: hub.bridge.graph.failures()[0])
         calls: list[tuple[Call[Any, Any], object]] = [
             (REPORT, ReportQuery()),
             (GRAPH, GraphQueryRequest("validate")),
@@ -196,8 +196,8 @@ async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: L
         mesh.node("edge") as edge,
         mesh.node("outsider", granted=False) as outsider,
     ):
-        await edge.share(PRESSURE).ready(WAIT_S)
-        event = edge.graph.publish(PRESSURE, 1.0)
+        await edge.bridge.share(PRESSURE).ready(WAIT_S)
+        event = edge.bridge.graph.publish(PRESSURE, 1.0)
         liar = await narrow(mesh, outsider)
         # The commands ask only those whom the voter has heard.
         await until(lambda: parts_of(hub).trust.directory.alive(bytes.fromhex(outsider.id)))
@@ -219,8 +219,8 @@ async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: L
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_node_that_reads_by_name_is_neither_ended_nor_misled_by_another(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:
-        await edge.share(PRESSURE).ready(WAIT_S)
-        edge.graph.publish(PRESSURE, 1.0)
+        await edge.bridge.share(PRESSURE).ready(WAIT_S)
+        edge.bridge.graph.publish(PRESSURE, 1.0)
         liar = await narrow(mesh, outsider)
         for document in (
             {"routes": None},
@@ -233,7 +233,7 @@ async def test_a_node_that_reads_by_name_is_neither_ended_nor_misled_by_another(
             async with mesh.node("panel") as panel:
                 stop = asyncio.Event()
                 app = asyncio.ensure_future(reader([PRESSURE.text])(panel, stop))
-                await until(lambda panel=panel: panel.graph.latest(PRESSURE) is not None)
+                await until(lambda panel=panel: panel.bridge.graph.latest(PRESSURE) is not None)
                 stop.set()
                 await app
 

@@ -143,16 +143,16 @@ async def test_counters_and_schemas_of_a_route_count_from_its_owner_alone(mesh: 
         mesh.node("panel") as panel,
         mesh.node("intruder") as intruder,
     ):
-        await edge.share(PRESSURE).ready(WAIT_S)
+        await edge.bridge.share(PRESSURE).ready(WAIT_S)
         claims = [tally(false, published=9000, offered=9000, sent_seq=7000), tally(false)]
         await Liar(intruder).says(routes=claims, reads=[f"m {PRESSURE.address}"])
         life = parts_of(intruder).me.graph.incarnation
         await until(
             lambda: parts_of(hub).trust.directory.incarnation(parts_of(intruder).me.identity.tag) == life
         )
-        await panel.read(PRESSURE).ready(WAIT_S)
-        edge.graph.publish(PRESSURE, 1.0)
-        await until(lambda: panel.graph.latest(PRESSURE))
+        await panel.bridge.read(PRESSURE).ready(WAIT_S)
+        edge.bridge.graph.publish(PRESSURE, 1.0)
+        await until(lambda: panel.bridge.graph.latest(PRESSURE))
         flow = await hub.diagnostics.audit_flow()
         assert [row.producer for row in flow.routes] == [edge.id]
         assert flow.unexplained == 0 and not flow.routes[0].dropped
@@ -197,7 +197,7 @@ async def test_a_lie_that_is_sent_to_a_reader_directly_counts_as_little(
 ) -> None:
     false = route("edge", "line", "pressure", schema=Schema.float("psi"))
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
-        await edge.share(PRESSURE).ready(WAIT_S)
+        await edge.bridge.share(PRESSURE).ready(WAIT_S)
         async with mesh.node("intruder") as intruder:
             beats = parts_of(intruder).presence.heartbeats
             victim = parts_of(panel)
@@ -216,12 +216,12 @@ async def test_a_lie_that_is_sent_to_a_reader_directly_counts_as_little(
             to = (victim.connection.subjects.beat(parts_of(intruder).me.identity.tag, tag),)
             beats._send(claim, to)
             await until(lambda: claim.counter in heard)
-            await panel.read(PRESSURE).ready(WAIT_S)
+            await panel.bridge.read(PRESSURE).ready(WAIT_S)
             beats._send(structs.replace(claim, counter=claim.counter + 1), to)
             await until(lambda: claim.counter + 1 in heard)
-            edge.graph.publish(PRESSURE, 1.0)
-            await until(lambda: panel.graph.latest(PRESSURE))
-            assert panel.read(PRESSURE).state == "ready"
+            edge.bridge.graph.publish(PRESSURE, 1.0)
+            await until(lambda: panel.bridge.graph.latest(PRESSURE))
+            assert panel.bridge.read(PRESSURE).state == "ready"
 
 
 async def test_a_question_with_fields_of_wrong_kinds_is_refused_and_counted(

@@ -107,8 +107,8 @@ async def test_placeholders_cost_a_voter_only_their_matches_which_are_charged(me
     guest, hub = await mesh.start("guest"), mesh.node("hub")
     assert hub is not None
     for number in range(10):
-        await guest.share(mf.route(f"guest/f{number}/s", int, retention="1h")).ready()
-        await guest.share(mf.route(f"guest/f{number}/live", int)).ready()
+        await guest.bridge.share(mf.route(f"guest/f{number}/s", int, retention="1h")).ready()
+        await guest.bridge.share(mf.route(f"guest/f{number}/live", int)).ready()
     await mesh.advance(1)
     aliases = [mf.route(f"guest/{{p{number}}}/s", int).address for number in range(64)]
     progress = msgspec.msgpack.encode(TaskProgress([InputCount(alias) for alias in aliases]))
@@ -149,7 +149,7 @@ async def test_replicas_do_not_multiply_the_key_rotations_of_a_member(mesh: Simu
     # Every route is due, as if the heartbeats had forged counters.
     control.policy_store.plan = RotationPlan(frames_max=0)
     for number, replica in enumerate(replicas):
-        await replica.share(mf.route(f"shop-1/f{number}/s", int)).ready()
+        await replica.bridge.share(mf.route(f"shop-1/f{number}/s", int)).ready()
     await mesh.advance(30)
     assert sum("shop-1" in rotation.path for rotation in control.policy_store.record.epochs.rotations) == 1
 

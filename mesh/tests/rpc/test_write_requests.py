@@ -60,15 +60,15 @@ async def test_what_a_device_says_comes_back_and_the_owner_alone_publishes(mesh:
     wish = route("panel", "ui", "wish", schema=Schema.str())
     async with writing(mesh) as (edge, panel, shadow):
         shadow.device(lambda value: min(value, 0.8))
-        cause = panel.graph.publish(wish, "brighter")
-        panel.share(wish)
+        cause = panel.bridge.graph.publish(wish, "brighter")
+        panel.bridge.share(wish)
         answer = await panel.request(LAMP.request, 0.9, timeout=WAIT_S, parents=[cause], correlation="job-3")
         assert (answer.owner, answer.state, answer.value) == ("edge", "reported", 0.8)
-        request = edge.graph.latest(LAMP.request)
+        request = edge.bridge.graph.latest(LAMP.request)
         assert request is not None
         assert (request.id, request.value, request.correlation) == (answer.write, 0.9, "job-3")
         assert request.producer == bytes.fromhex(edge.id)
-        effective = edge.graph.latest(LAMP.effective)
+        effective = edge.bridge.graph.latest(LAMP.effective)
         assert effective is not None and effective.value == 0.8
         tree = await panel.diagnostics.why(effective.id)
         while tree.causes:
@@ -82,7 +82,7 @@ async def test_an_acknowledgement_and_a_refusal_are_told_apart(mesh: LocalMesh) 
         def decide(event: Event[float]) -> None:
             shadow.acknowledge(event, accepted=event.value <= 1.0)
 
-        with edge.graph.observe(LAMP.request, decide):
+        with edge.bridge.graph.observe(LAMP.request, decide):
             assert (await panel.request(LAMP.request, 0.5, timeout=WAIT_S)).state == "acknowledged"
             assert (await panel.request(LAMP.request, 7.0, timeout=WAIT_S)).state == "refused"
 
@@ -91,7 +91,7 @@ async def test_a_request_that_no_device_answers_was_taken(mesh: LocalMesh) -> No
     async with writing(mesh) as (edge, _, _):
         answer = await edge.request(LAMP.request, 0.5, timeout=0.1)
         assert (answer.owner, answer.state) == ("edge", "taken")
-        desired = edge.graph.latest(LAMP.desired)
+        desired = edge.bridge.graph.latest(LAMP.desired)
         assert desired is not None and answer.write in desired.parents
 
 
@@ -99,14 +99,14 @@ async def test_requests_of_one_writer_are_taken_in_their_order(mesh: LocalMesh) 
     seen: list[float] = []
     async with writing(mesh) as (edge, panel, shadow):
         shadow.device(lambda value: value)
-        edge.graph.observe(LAMP.request, lambda event: seen.append(event.value))
+        edge.bridge.graph.observe(LAMP.request, lambda event: seen.append(event.value))
         wanted = [index / 64 for index in range(60)]
         answers = await asyncio.gather(
             *(panel.request(LAMP.request, value, timeout=WAIT_S) for value in wanted)
         )
         assert seen == wanted
         assert len({answer.write for answer in answers}) == len(wanted)
-        assert edge.share(LAMP.request).counters["writes"] == {"taken": 60, "refused": {}}
+        assert edge.bridge.share(LAMP.request).counters["writes"] == {"taken": 60, "refused": {}}
 
 
 @pytest.mark.real_server("the server's own permissions")
@@ -117,7 +117,7 @@ async def test_without_a_grant_neither_side_lets_it_through(mesh: LocalMesh) -> 
     async with writing(mesh) as (edge, panel, _):
         # One that skips its own check: the login lets it through for nothing but the lamp,
         # the owner for nothing at all.
-        await edge.share(OPEN).ready(WAIT_S)
+        await edge.bridge.share(OPEN).ready(WAIT_S)
         parts_of(edge).trust.book.set_policy(parts_of(edge).trust.book.policy)
         real = parts_of(edge).trust.book.require
 
@@ -127,8 +127,8 @@ async def test_without_a_grant_neither_side_lets_it_through(mesh: LocalMesh) -> 
         parts_of(edge).trust.book.require = require  # type: ignore[method-assign]
         with pytest.raises(GrantDenied, match="WRITE_REQUEST"):
             await panel.request(LAMP.request, 1.0, timeout=WAIT_S)
-        assert edge.graph.latest(LAMP.request) is None
-        assert edge.share(LAMP.request).counters["writes"] == {
+        assert edge.bridge.graph.latest(LAMP.request) is None
+        assert edge.bridge.share(LAMP.request).counters["writes"] == {
             "taken": 0,
             "refused": {"security.grant_denied": 1},
         }
@@ -141,14 +141,14 @@ async def test_a_budget_is_kept_by_the_owner(mesh: LocalMesh) -> None:
         with pytest.raises(FrameRejected) as caught:
             await panel.request(LAMP.request, 1.0, timeout=WAIT_S)
         assert caught.value.reason == "limit"
-        assert edge.graph.latest(LAMP.request) is None
+        assert edge.bridge.graph.latest(LAMP.request) is None
 
 
 async def test_a_replayed_altered_or_misplaced_request_writes_nothing(mesh: LocalMesh) -> None:
     seen: list[Message] = []
     async with writing(mesh) as (edge, panel, shadow):
         shadow.device(lambda value: value)
-        await edge.share(OPEN).ready(WAIT_S)
+        await edge.bridge.share(OPEN).ready(WAIT_S)
         hostile = wide_open(mesh)
         await hostile.connect()
         try:
@@ -168,8 +168,8 @@ async def test_a_replayed_altered_or_misplaced_request_writes_nothing(mesh: Loca
             await hostile.publish(frame.subject, b"\x00")
             await until(lambda: sum(parts_of(edge).diagnostics.refusals.rejected.values()) == before + 5)
             assert parts_of(edge).diagnostics.refusals.rejected["replay"] >= 1
-            assert edge.graph.flow.published(LAMP.request) == 1
-            assert edge.graph.flow.published(OPEN) == 0
+            assert edge.bridge.graph.flow.published(LAMP.request) == 1
+            assert edge.bridge.graph.flow.published(OPEN) == 0
             assert (await panel.request(LAMP.request, 0.5, timeout=WAIT_S)).state == "reported"
         finally:
             await hostile.close()
@@ -188,14 +188,14 @@ async def test_the_owner_has_its_part_of_the_time_that_is_left_when_it_is_found(
             return take(served, writer, write)
 
         monkeypatch.setattr(WriteServer, "take", noting)
-        await edge.share(LAMP.request).close()
+        await edge.bridge.share(LAMP.request).close()
         # Until a heartbeat says that it is closed, and while it is, the writer goes on to look for an owner.
         await until(lambda: parts_of(panel).clients.writes._owners(LAMP.request) == [])
         begun_s = time.monotonic()
         request = asyncio.ensure_future(panel.request(LAMP.request, 0.5, timeout=WAIT_S))
         await asyncio.sleep(0)
         passed_s = time.monotonic() - begun_s
-        edge.share(LAMP.request)
+        edge.bridge.share(LAMP.request)
         assert (await request).state == "reported"
     (write,) = asked
     assert write.wait_s <= (WAIT_S - passed_s) * OWNER_SHARE
@@ -218,8 +218,8 @@ async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_tak
             await panel.request(LAMP.request, 0.5, time=time_ns, timeout=1.0)
         await until(lambda: parts_of(edge).diagnostics.refusals.rejected["decode"] > before)
         assert parts_of(edge).diagnostics.refusals.rejected["decode"] == before + 1
-        assert edge.share(LAMP.request).counters["writes"] == {"taken": 0, "refused": {}}
-        with edge.graph.observe(LAMP.request, lambda event: shadow.acknowledge(event, accepted=True)):
+        assert edge.bridge.share(LAMP.request).counters["writes"] == {"taken": 0, "refused": {}}
+        with edge.bridge.graph.observe(LAMP.request, lambda event: shadow.acknowledge(event, accepted=True)):
             assert (
                 await panel.request(LAMP.request, 0.5, time=2**63 - 1, timeout=WAIT_S)
             ).state == "acknowledged"
@@ -229,9 +229,9 @@ async def test_a_fence_refuses_a_former_leader_and_whoever_brings_no_token(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(OPEN, fence=Fence(tmp_path / "fence")).ready(WAIT_S)
+        await edge.bridge.share(OPEN, fence=Fence(tmp_path / "fence")).ready(WAIT_S)
         with pytest.raises(WiringError, match="already shared"):
-            edge.share(OPEN, fence=Fence(tmp_path / "other"))
+            edge.bridge.share(OPEN, fence=Fence(tmp_path / "other"))
         old, new = [await led(hub, "valves") for _ in range(2)]
         async with mesh.node("operator") as operator:
             await allow(mesh, operator, "hub", OPEN.address)
@@ -248,9 +248,9 @@ async def test_a_fence_refuses_a_former_leader_and_whoever_brings_no_token(
             await hub.request(OPEN, True, timeout=WAIT_S, token=old)
         with pytest.raises(Fenced, match="no token"):
             await hub.request(OPEN, True, timeout=WAIT_S)
-        assert edge.graph.flow.published(OPEN) == 2
+        assert edge.bridge.graph.flow.published(OPEN) == 2
         with pytest.raises(WiringError, match="does not accept write requests"):
-            edge.share(route("edge", "a", "b", schema=Schema.int()), fence=Fence(tmp_path / "fence"))
+            edge.bridge.share(route("edge", "a", "b", schema=Schema.int()), fence=Fence(tmp_path / "fence"))
 
 
 async def test_a_token_that_the_writer_did_not_win_writes_nothing_and_locks_nobody_out(
@@ -258,7 +258,7 @@ async def test_a_token_that_the_writer_did_not_win_writes_nothing_and_locks_nobo
 ) -> None:
     fence = Fence(tmp_path / "fence")
     async with writing(mesh) as (edge, panel, _), mesh.node("operator") as operator:
-        await edge.share(OPEN, fence=fence).ready(WAIT_S)
+        await edge.bridge.share(OPEN, fence=fence).ready(WAIT_S)
         await allow(mesh, operator, "panel", OPEN.address)
         await until(
             lambda: (
@@ -282,7 +282,7 @@ async def test_a_token_that_the_writer_did_not_win_writes_nothing_and_locks_nobo
             with pytest.raises(FrameRejected) as caught:
                 await panel.request(OPEN, True, timeout=WAIT_S, token=token)
             assert caught.value.reason == "fence", token
-        assert fence.highest("valves") is None and edge.graph.latest(OPEN) is None
+        assert fence.highest("valves") is None and edge.bridge.graph.latest(OPEN) is None
         assert (await panel.request(OPEN, True, timeout=WAIT_S, token=true)).state == "taken"
         assert fence.highest("valves") == true
 
@@ -303,10 +303,10 @@ async def test_what_cannot_be_asked_says_why(mesh: LocalMesh) -> None:
             await panel.request(text, "x" * 600_000)
         with pytest.raises(TransportTimeout, match="no node that answered shares"):
             await panel.request(LAMP.request, 1.0, timeout=0.2, node="hub")
-        await edge.share(LAMP.request).close()
+        await edge.bridge.share(LAMP.request).close()
         with pytest.raises(TransportTimeout):
             await panel.request(LAMP.request, 1.0, timeout=1.0)
-        assert edge.graph.latest(LAMP.request) is None
+        assert edge.bridge.graph.latest(LAMP.request) is None
 
 
 async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -> None:
@@ -334,7 +334,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
             await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
             owners.append(await stack.enter_async_context(mesh.node(name)))
         for owner in owners:
-            await owner.share(shared).ready(WAIT_S)
+            await owner.bridge.share(shared).ready(WAIT_S)
         await allow(mesh, operator, "hub", shared.address)
         await until(lambda: len(parts_of(hub).clients.writes._owners(shared)) == 2)
         await until(
@@ -348,7 +348,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
             await hub.request(shared, True, timeout=WAIT_S)
         answer = await hub.request(shared, True, timeout=WAIT_S, node="right")
         assert answer.owner == "right"
-        assert [owner.graph.flow.published(shared) for owner in owners] == [0, 1]
+        assert [owner.bridge.graph.flow.published(shared) for owner in owners] == [0, 1]
         assert sum(parts_of(owners[0]).diagnostics.refusals.rejected.values()) == 0
 
 
@@ -363,15 +363,15 @@ def test_the_command_asks_the_owner_and_prints_what_became_of_it(
         return int(ended.value.code or 0), capsys.readouterr().out
 
     with mesh.node("hub"), mesh.node("edge") as edge:
-        device = edge.graph.writes.bind(LAMP).device(lambda value: value)
-        edge.share(LAMP.request).ready(WAIT_S).result()
+        device = edge.bridge.graph.writes.bind(LAMP).device(lambda value: value)
+        edge.bridge.share(LAMP.request).ready(WAIT_S).result()
         asked = ("route", "publish", LAMP.request.address, "0.5", "--json")
         assert meshfold(*asked)[0] == 3
-        assert edge.graph.latest(LAMP.request) is None
+        assert edge.bridge.graph.latest(LAMP.request) is None
         issue = ("grant", "issue", "operator", LAMP.request.address, "--action", "WRITE_REQUEST")
         assert meshfold(*issue)[0] == 0
         code, out = meshfold(*asked)
-        request = edge.graph.latest(LAMP.request)
+        request = edge.bridge.graph.latest(LAMP.request)
         assert code == 0 and request is not None
         row = {"event": request.id, "state": "reported", "owner": "edge", "value": "0.5"}
         assert json.loads(out) == {

@@ -60,7 +60,7 @@ def reading(gateway: str, retention: str | None = "7d") -> Route[int]:
 
 def values_at(node: Node, r: Route[int]) -> list[int]:
     values: list[int] = []
-    node.graph.observe(r, lambda event: values.append(event.value))
+    node.bridge.graph.observe(r, lambda event: values.append(event.value))
     return values
 
 
@@ -77,19 +77,19 @@ async def test_a_star_reads_routes_that_appear_later_and_gives_no_key_of_their_n
     mesh = simulated_mesh
     controller = await mesh.start("ctl-1")
     values = values_at(controller, reading("gw-1"))
-    controller.read(reading("gw-1", None))
+    controller.bridge.read(reading("gw-1", None))
     gateway = await mesh.start("gw-1")
-    await gateway.share(reading("gw-1", None)).ready()
+    await gateway.bridge.share(reading("gw-1", None)).ready()
     await mesh.advance(2)
-    gateway.graph.publish(reading("gw-1"), 1)
+    gateway.bridge.graph.publish(reading("gw-1"), 1)
     await mesh.command("key rotate '>'")
     await mesh.advance(1)
-    gateway.graph.publish(reading("gw-1"), 2)
+    gateway.bridge.graph.publish(reading("gw-1"), 2)
     await mesh.until(lambda: values == [1, 2])
 
     recipe = route("gw-1", "kiln", "recipe", schema=Schema.int())
     with pytest.raises(GrantDenied, match=r'add `reads = \["gw-1/kiln/recipe"\]` to a role of ctl-1'):
-        await controller.read(recipe).ready()
+        await controller.bridge.read(recipe).ready()
     # A controller that lies names the route all the same.
     parts = parts_of(controller)
     parts.trust.wildcard_routes._named[recipe.address] = None
@@ -115,11 +115,11 @@ async def test_each_verb_is_enough_for_what_it_names(simulated_mesh: SimulatedMe
         node.queue("jobs", ALARMS)
 
     gateway, _, panel = await mesh.start("gw-1", ("ctl-1", controller_app), "panel")
-    gateway.graph.writes.bind(setpoint).device(lambda value: value)
-    await gateway.share(setpoint.request).ready()
-    await gateway.share(reading("gw-1")).ready()
+    gateway.bridge.graph.writes.bind(setpoint).device(lambda value: value)
+    await gateway.bridge.share(setpoint.request).ready()
+    await gateway.bridge.share(reading("gw-1")).ready()
     await mesh.advance(5)
-    gateway.graph.publish(reading("gw-1"), 1)
+    gateway.bridge.graph.publish(reading("gw-1"), 1)
     async with asyncio.timeout(60), panel.queue("jobs", ALARMS, host=False).consumer() as consumer:
         job = await anext(aiter(consumer))
         assert job.value == 2
@@ -136,14 +136,14 @@ async def test_a_node_without_a_role_has_its_own_routes_and_a_small_share(
 ) -> None:
     mesh = simulated_mesh
     stranger = await mesh.start("stranger")
-    own = await stranger.share(reading("stranger")).ready()
-    stranger.graph.publish(reading("stranger"), 1)
+    own = await stranger.bridge.share(reading("stranger")).ready()
+    stranger.bridge.graph.publish(reading("stranger"), 1)
     await own.reached("broker")
     await mesh.advance(2)
     usage = (await mesh.command("store usage --json")).json
     assert [row["limit_bytes"] for row in usage["nodes"]] == [usage["pool_bytes"] // 64]
     with pytest.raises(GrantDenied):
-        await stranger.read(ALARMS).ready()
+        await stranger.bridge.read(ALARMS).ready()
     with pytest.raises(GrantDenied, match=r'leads = \["desk"\]'):
         await stranger.election("desk").campaign()
     with pytest.raises(GrantDenied, match="admin = true"):
@@ -154,8 +154,8 @@ async def test_a_node_without_a_role_has_its_own_routes_and_a_small_share(
 async def test_the_store_of_a_role_ends_with_it(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     gateway = await mesh.start("gw-1")
-    own = await gateway.share(reading("gw-1")).ready()
-    gateway.graph.publish(reading("gw-1"), 1)
+    own = await gateway.bridge.share(reading("gw-1")).ready()
+    gateway.bridge.graph.publish(reading("gw-1"), 1)
     await own.reached("broker")
     await mesh.skip("2d")
     usage = (await mesh.command("store usage --json")).json
@@ -234,16 +234,16 @@ async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_
     mesh = simulated_mesh
 
     async def counting(node: Node, stop: asyncio.Event) -> None:
-        await node.share(ALARMS).ready()
+        await node.bridge.share(ALARMS).ready()
         for number in itertools.count():
-            node.graph.publish(ALARMS, number)
+            node.bridge.graph.publish(ALARMS, number)
             await asyncio.sleep(0.05)
 
     controller, panel, _ = await mesh.start(("ctl-1", counting), "panel", "ctl-2")
     await mesh.stop("ctl-2")
     alarms = values_at(panel, ALARMS)
-    await panel.read(ALARMS).ready()
-    controller.read(reading("gw-1", None))
+    await panel.bridge.read(ALARMS).ready()
+    controller.bridge.read(reading("gw-1", None))
     await mesh.advance(2)
     parts = parts_of(controller)
     parts.sealing.keyring.key_for("d", reading("gw-1").addr, parts.me.clock.now_ms())
@@ -254,12 +254,12 @@ async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_
     with pytest.raises(KeyMissing):
         parts.sealing.keyring.key_for("d", reading("gw-1").addr, parts.me.clock.now_ms())
     assert alarms == list(range(alarms[0], alarms[-1] + 1))
-    assert alarms[-1] >= controller.graph.latest(ALARMS).value - 2  # type: ignore[union-attr]  # it has published
+    assert alarms[-1] >= controller.bridge.graph.latest(ALARMS).value - 2  # type: ignore[union-attr]  # it has published
     assert len(list(mesh.folder("ctl-1").glob("*.grant*"))) == 2
 
     returned = await mesh.restart("ctl-2")
     with pytest.raises(GrantDenied):
-        await returned.read(reading("gw-1", None)).ready()
+        await returned.bridge.read(reading("gw-1", None)).ready()
     assert len(await grants_by_rules(mesh, "ctl-2")) == 1
 
 

@@ -105,11 +105,11 @@ async def test_the_limit_of_events_counts_events_and_not_batches(simulated_mesh:
     centre = simulated_mesh
     ship, edge, office = await ship_of(centre)
     r = LOG.with_options(retention_events=20)
-    edge.share(r)
+    edge.bridge.share(r)
     await centre.advance(5)
     for first in range(0, 50, 10):
         for number in range(first, first + 10):
-            edge.graph.publish(r, number)
+            edge.bridge.graph.publish(r, number)
         await centre.advance(3)
     await centre.advance(10)
     assert values(await office.history(r.at_site("ship"))) == list(range(30, 50))
@@ -202,7 +202,7 @@ async def test_a_changed_kind_waits_until_the_receiving_site_has_purged_its_copy
     await ship.command(f"route purge {LOG.text} --yes")
     edge = await ship.restart("edge")
     changed = LOG.with_options(retention=None, latest=True)
-    edge.share(changed)
+    edge.bridge.share(changed)
     await centre.advance(10)
     await edge.publish(changed, 2, key="new", until="replicated")
     await centre.advance(15)

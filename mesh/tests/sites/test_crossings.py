@@ -84,17 +84,17 @@ async def test_requests_to_a_site_without_a_direct_link_are_rejected_at_once(
     await far.apply(f'{rules}[links.{centre.name}]\norigins = {{ edge = "{row["fingerprint"]}" }}')
     events: list[Event[bytes]] = []
     pictures = mf.route("press/camera/still", bytes, retention="7d")
-    office.graph.observe(pictures.at_site("edge"), events.append)
-    office.read(pictures.at_site("edge"))
+    office.bridge.graph.observe(pictures.at_site("edge"), events.append)
+    office.bridge.read(pictures.at_site("edge"))
     press = await edge.start("press")
     path = edge.folder("press") / "picture"
     path.write_bytes(bytes(1000))
-    press.share(pictures)
-    press.graph.payloads.publish_file(pictures, path)
+    press.bridge.share(pictures)
+    press.bridge.graph.payloads.publish_file(pictures, path)
     await centre.until(lambda: events)
     await assert_rejected(office.call(STOP.at_site("edge"), 5))
     await assert_rejected(office.request(SPEED.request.at_site("edge"), 5))
-    await assert_rejected(office.graph.payloads.aopen(events[0]))
+    await assert_rejected(office.bridge.graph.payloads.aopen(events[0]))
 
 
 @pytest.mark.soak_variants
@@ -114,8 +114,8 @@ async def test_a_call_or_a_setpoint_that_the_relay_holds_never_runs_after_its_de
         ran.append(number)
         return "stopped"
 
-    press.graph.observe(SPEED.request, lambda event: ran.append(event.value))
-    press.share(SPEED.request)
+    press.bridge.graph.observe(SPEED.request, lambda event: ran.append(event.value))
+    press.bridge.share(SPEED.request)
     for machine in ("broker", "hub", "link-1", "press"):
         edge.set_clock(machine, clock)
     await centre.advance(40)
@@ -148,23 +148,23 @@ async def test_a_lazy_payload_crosses_only_when_it_is_opened_and_the_rules_allow
     path = edge.folder("press") / "picture"
     path.write_bytes(picture)
     events: list[Event[bytes]] = []
-    office.graph.observe(PICTURES.at_site("edge"), events.append)
-    office.read(PICTURES.at_site("edge"))
-    press.share(PICTURES)
+    office.bridge.graph.observe(PICTURES.at_site("edge"), events.append)
+    office.bridge.read(PICTURES.at_site("edge"))
+    press.bridge.share(PICTURES)
     forwarded = mf.route("office/line/pictures", bytes)
-    office.graph.pipe(PICTURES.at_site("edge")).dedupe().into(forwarded)
-    published = press.graph.payloads.publish_file(PICTURES, path)
+    office.bridge.graph.pipe(PICTURES.at_site("edge")).dedupe().into(forwarded)
+    published = press.bridge.graph.payloads.publish_file(PICTURES, path)
     await centre.until(lambda: events)
     assert events[0].id == published.id
     assert (await centre.command("link show edge --json")).json["received_bytes"] < 20_000
     with pytest.raises(GrantDenied, match="`payloads`"):
-        await office.graph.payloads.aopen(events[0])
+        await office.bridge.graph.payloads.aopen(events[0])
     await edge.apply(
         f'[links.{centre.name}]\nsends = ["{PICTURES.address}"]\npayloads = ["{PICTURES.address}"]'
     )
     await centre.advance(5)
-    assert (await office.graph.payloads.aopen(events[0])).value == picture
-    assert (await office.graph.payloads.aopen(forwarded)).value == picture
+    assert (await office.bridge.graph.payloads.aopen(events[0])).value == picture
+    assert (await office.bridge.graph.payloads.aopen(forwarded)).value == picture
 
 
 async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_producer(
@@ -178,8 +178,8 @@ async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_prod
     press = await edge.start("press")
     office = await centre.start("office")
     events: list[Event[int]] = []
-    office.graph.observe(STROKES.at_site("edge"), events.append)
-    office.read(STROKES.at_site("edge"))
+    office.bridge.graph.observe(STROKES.at_site("edge"), events.append)
+    office.bridge.read(STROKES.at_site("edge"))
     with centre.disconnect("relay"):
         await press.publish(STROKES, 1, until="broker")
         await centre.advance(5)
@@ -196,8 +196,8 @@ async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_prod
     assert link is not None
     late = await centre.start("late")
     seen: list[Event[int]] = []
-    late.graph.observe(STROKES.at_site("edge"), seen.append)
-    late.read(STROKES.at_site("edge"))
+    late.bridge.graph.observe(STROKES.at_site("edge"), seen.append)
+    late.bridge.read(STROKES.at_site("edge"))
     await centre.until(lambda: seen)
     log = parts_of(link).store.routes.log
     mirror = mirror_of(STROKES.addr, "edge")

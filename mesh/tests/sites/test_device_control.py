@@ -33,8 +33,8 @@ def test_write_requests_and_the_state_of_a_device_cross_a_link() -> None:
             applied.append(celsius)
             return min(celsius, 950.0)
 
-        node.graph.writes.bind(SETPOINT).device(apply)
-        node.share(SETPOINT.request)
+        node.bridge.graph.writes.bind(SETPOINT).device(apply)
+        node.bridge.share(SETPOINT.request)
 
     async def scenario(centre: SimulatedMesh) -> None:
         plant = await centre.add_site("plant", rules="")
@@ -43,8 +43,8 @@ def test_write_requests_and_the_state_of_a_device_cross_a_link() -> None:
         kiln = await plant.start(kiln_app)
         panel, visitor = await centre.start("panel", "visitor")
         states: list[mf.Event[DeviceState[float, float]]] = []
-        panel.graph.observe(STATE, states.append)
-        panel.read(STATE)
+        panel.bridge.graph.observe(STATE, states.append)
+        panel.bridge.read(STATE)
 
         response = await panel.request(REQUEST, 990.0)
         assert (response.state, response.value) == ("reported", 950.0)

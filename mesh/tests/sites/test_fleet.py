@@ -170,7 +170,7 @@ async def test_the_rules_say_who_reads_which_site(simulated_mesh: SimulatedMesh)
         (local, "north", "used@north"),
     ):
         with pytest.raises(GrantDenied, match=f'reads = ."engine/fuel/{line}'):
-            node.read(FUEL.at_site(site))
+            node.bridge.read(FUEL.at_site(site))
 
 
 async def test_each_site_gets_its_own_setpoint_also_after_key_rotations(

@@ -58,7 +58,7 @@ class Fleet:
             if event.value not in arrived or "DELIVERY_DUPLICATED" not in event.taints:
                 arrived.append(event.value)
 
-        node.share(LIMIT)
+        node.bridge.share(LIMIT)
 
     async def start_engine(self, edge: SimulatedMesh) -> None:
         async def engine(node: mf.Node, stop: asyncio.Event) -> None:

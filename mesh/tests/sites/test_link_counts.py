@@ -32,7 +32,7 @@ async def run_producer(
     mesh: SimulatedMesh, items: Iterable[Any], retention: str, r: Route[Any] = COUNTS
 ) -> None:
     edge = await mesh.restart("edge")
-    bridge = edge.share(r.with_options(retention=retention))
+    bridge = edge.bridge.share(r.with_options(retention=retention))
     for item in items:
         await store(edge, bridge, [item])
 
@@ -98,7 +98,7 @@ async def test_events_that_expire_before_a_new_journal_lists_their_route_are_cou
 async def test_what_had_expired_before_there_was_a_link_is_no_loss(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    bridge = edge.share(COUNTS.with_options(retention="1m"))
+    bridge = edge.bridge.share(COUNTS.with_options(retention="1m"))
     await store(edge, bridge, [1, 2])
     await mesh.advance(120)
     await mesh.link(await mesh.add_site("centre"), routes=["edge/>"])
@@ -129,7 +129,7 @@ async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     mesh = simulated_mesh
     centre = await linked(mesh, SMALL)
     edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS)
+    bridge = edge.bridge.share(COUNTS)
     await mesh.advance(10)
     await centre.command(f"route retention {COUNTS.text}@local --bytes 1MiB --yes")
     with mesh.disconnect("relay"):
@@ -140,7 +140,7 @@ async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     await mesh.advance(10)
     reader = await centre.start("reader")
     events = collect(reader, COUNTS.at_site(mesh.name))
-    reader.read(COUNTS.at_site(mesh.name), since="first")
+    reader.bridge.read(COUNTS.at_site(mesh.name), since="first")
     await mesh.until(lambda: values(events) == list(range(720)))
 
 

@@ -75,9 +75,9 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         bergen.node("operator") as operator,
     ):
         events = collect(reader, FROM_OSLO)
-        shared = edge.share(COUNTS)
-        await reader.share(COUNTS.with_options(retention=None)).ready(WAIT_S)
-        reader.read(FROM_OSLO)
+        shared = edge.bridge.share(COUNTS)
+        await reader.bridge.share(COUNTS.with_options(retention=None)).ready(WAIT_S)
+        reader.bridge.read(FROM_OSLO)
         await store(edge, shared, [SECRET])
         await eventually(lambda: events)
         assert await learned(operator, events[0].id) == {"latest", "replay", "flow", "why"}
@@ -92,7 +92,7 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         granted = await grant(bergen, operator, "outsider", READING, MIRROR)
         async with bergen.node("outsider", granted=False) as spy:
             got = collect(spy, FROM_OSLO)
-            bridge = spy.read(FROM_OSLO)
+            bridge = spy.bridge.read(FROM_OSLO)
             await eventually(lambda: got)
             await operator.admin.query(
                 GRANT_REVOKE, RevokeGrant(granted.hash.hex()), node="hub", timeout=WAIT_S
@@ -140,7 +140,7 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
         end(bergen),
         asyncio.timeout(2 * WAIT_S),
     ):
-        await store(edge, shared := edge.share(COUNTS), [1])
+        await store(edge, shared := edge.bridge.share(COUNTS), [1])
         (event,) = await arrivals(bergen, 1)
         subjects = ("", "\0ü", "f" * 512, "a" * len(event.id), "7" * len(event.id))
         kinds = ("why", "trace", "call", "write", "payload", "revoked", "unknown")

@@ -72,7 +72,7 @@ async def test_appended_events_that_the_store_has_lost_are_a_gap_unless_they_had
     simulated_mesh: SimulatedMesh, fate: str
 ) -> None:
     async def append(node: mf.Node, litres: int) -> None:
-        await node.append(COPIES, [(litres, {})])
+        await node.bridge.append(COPIES, [(litres, {})])
         await mesh.advance(3)
 
     mesh = simulated_mesh

@@ -85,7 +85,7 @@ async def test_a_link_works_through_a_leaf_node_and_a_gateway(
             await connect(oslo, bergen, urls["west"])
             await declare(bergen, "oslo", table_of(RULES, relay=urls["leaf"]))
             async with end(oslo), end(bergen):
-                await store(edge, shared := edge.share(COUNTS), [1])
+                await store(edge, shared := edge.bridge.share(COUNTS), [1])
                 await shared.reached("replicated", WAIT_S)
                 assert values(await arrivals(bergen, 1)) == [1]
 
@@ -100,11 +100,11 @@ async def test_a_direct_link_needs_no_relay_and_its_readers_count_what_a_site_mi
         oslo.node("edge") as edge,
         bergen.node("reader") as reader,
     ):
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         folder = folder_of(oslo, bergen)
         await declare(bergen, "oslo", table_of(RULES, listen=address))
         events = collect(reader, FROM_OSLO)
-        bridge = reader.read(FROM_OSLO)
+        bridge = reader.bridge.read(FROM_OSLO)
         async with end(oslo):
             async with end(bergen):
                 await store(edge, shared, [1])
@@ -186,12 +186,12 @@ async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
             await joining.admin.query(LINK_JOIN, JoinSite(made.token, "bergen"))
         async with bergen.node("link-1") as theirs, bergen.node("edge") as producer:
             ends = [tasks.create_task(end.admin.run_links()) for end in (plant.nodes["link-1"], theirs)]
-            await store(edge, edge.share(COUNTS), [1])
+            await store(edge, edge.bridge.share(COUNTS), [1])
             assert values(await arrivals(bergen, 1)) == [1]
             await plant.stop("hub")
-            await store(producer, producer.share(COUNTS), [2])
+            await store(producer, producer.bridge.share(COUNTS), [2])
             events = collect(edge, COUNTS.at_site("bergen"))
-            edge.read(COUNTS.at_site("bergen"))
+            edge.bridge.read(COUNTS.at_site("bergen"))
             await eventually(lambda: values(events) == [2])
             for task in ends:
                 task.cancel()
@@ -263,7 +263,7 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
     ):
         broker = await broker_client(bergen)
         try:
-            await store(edge, edge.share(COUNTS), [1])
+            await store(edge, edge.bridge.share(COUNTS), [1])
             await arrivals(bergen, 1)
             assert await after_two_intervals() == 0
             for how in ("rolled back", "recreated"):
@@ -286,7 +286,7 @@ async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_
         contextlib.AsyncExitStack() as stack,
     ):
         bergen = stack.enter_context(LocalMesh(tmp_path / "bergen", name="bergen"))
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         backup = tmp_path / "backup"
 
         def restore(folder: Path) -> None:
@@ -339,12 +339,12 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
         ]
         for reader, (mesh, other) in zip(readers, (meshes, meshes[::-1]), strict=True):
             await stack.enter_async_context(end(mesh))
-            reader.read(BLOBS.at_site(other.name))
+            reader.bridge.read(BLOBS.at_site(other.name))
         for attack in (True,) * 5 + (False,):
             for edge in edges:
                 await store(
                     edge,
-                    edge.share(BLOBS),
+                    edge.bridge.share(BLOBS),
                     [MARKER + rng.randbytes(8)],
                     MARKER.decode(),
                 )

@@ -79,8 +79,8 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         oslo.node("operator") as operator,
     ):
         blobs = [os.urandom(3_000_000), b"small"]
-        latest = edge.share(LATEST_COUNTS)
-        await store(edge, edge.share(BLOBS), blobs)
+        latest = edge.bridge.share(LATEST_COUNTS)
+        await store(edge, edge.bridge.share(BLOBS), blobs)
         await store(edge, latest, [1, 2], key="a")
         await store(edge, latest, [3], key="b")
         await operator.admin.query(KEY_ROTATE, RotateKey(BLOBS.address), node="hub", timeout=WAIT_S)
@@ -91,7 +91,7 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         async with end(oslo), end(bergen), bergen.node("panel") as panel:
             assert values(await arrivals(bergen, 2, BLOBS)) == blobs
             events = collect(panel, FROM_OSLO)
-            panel.read(FROM_OSLO, latest=True)
+            panel.bridge.read(FROM_OSLO, latest=True)
             await eventually(lambda: {one.key: one.value for one in events} == {"a": 2, "b": 3})
             await store(edge, latest, [4], key="a")
             await eventually(lambda: events[-1].value == 4)
@@ -122,9 +122,9 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
     blobs = [os.urandom(2**20) for _ in range(6)]
     last = os.urandom(100_000)
     async with pair(tmp_path, relay, rules) as (oslo, bergen), oslo.node("edge") as edge, end(oslo):
-        await store(edge, latest := edge.share(state), [b"first"])
+        await store(edge, latest := edge.bridge.share(state), [b"first"])
         for blob in blobs:
-            await store(edge, edge.share(BLOBS), [blob])
+            await store(edge, edge.bridge.share(BLOBS), [blob])
         await eventually(lambda: sent("backlog").get(BLOBS.text) == 6 and state.text in closed)
         await store(edge, latest, [b"replaced", last])
         async with asyncio.timeout(WAIT_S):
@@ -134,7 +134,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
             assert [blobs.index(one.value) for one in await arrivals(bergen, 6, BLOBS)] == [5, 4, 3, 2, 1, 0]
             await latest.reached("replicated", WAIT_S)
             events = collect(panel, state.at_site("oslo"))
-            panel.read(state.at_site("oslo"), latest=True)
+            panel.bridge.read(state.at_site("oslo"), latest=True)
             await eventually(lambda: values(events)[-1:] == [last])
         assert sent("delivered")[state.text] <= 1
 
@@ -147,7 +147,7 @@ async def test_a_change_of_the_rules_also_stops_what_waits_in_the_journal(tmp_pa
         oslo.node("edge") as edge,
         end(oslo) as link,
     ):
-        await store(edge, edge.share(COUNTS), [1])
+        await store(edge, edge.bridge.share(COUNTS), [1])
         await eventually(lambda: any(row.backlog for row in sites.status(folder_of(oslo, bergen)).routes))
         parts = parts_of(link)
         await declare(oslo, "bergen", table_of(replace(rules, routes=(BLOBS.address,)), relay=relay))
@@ -157,7 +157,7 @@ async def test_a_change_of_the_rules_also_stops_what_waits_in_the_journal(tmp_pa
         await eventually(
             lambda: any(parts.sealing.keyring.epochs.vector(COUNTS.addr.tokens, parts.me.clock.now_ms()))
         )
-        await store(edge, edge.share(BLOBS), [b"allowed"])
+        await store(edge, edge.bridge.share(BLOBS), [b"allowed"])
         async with end(bergen):
             await arrivals(bergen, 1, BLOBS)
             await eventually(lambda: sites.status(folder_of(oslo, bergen)).state == "blocked")
@@ -173,7 +173,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
         for number, mesh in enumerate(meshes):
             await connect(mesh, meshes[number - 1], relay, LinkRules(routes=(">",), retention_bytes=2**24))
             async with mesh.node("edge") as edge:
-                await store(edge, edge.share(COUNTS), [number])
+                await store(edge, edge.bridge.share(COUNTS), [number])
         ends = [(mesh, other) for mesh in meshes for other in meshes if mesh is not other]
         for mesh in meshes:
             await stack.enter_async_context(end(mesh))
@@ -182,7 +182,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
         async with meshes[0].node("office") as office:
             own, others = collect(office), collect(office, COUNTS.at_site("*"))
             for r in (COUNTS, COUNTS.at_site("*")):
-                office.read(r)
+                office.bridge.read(r)
             await eventually(lambda: sorted(values(own + others)) == [0, 1, 2])
             assert {(one.site, one.device, one.value) for one in others} == {
                 ("bergen", "bergen", 1),
@@ -190,7 +190,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
             }
         # The search that finds this route has seen the mirrors, too.
         async with meshes[0].node("edge") as edge:
-            await store(edge, edge.share(BLOBS), [b"last"])
+            await store(edge, edge.bridge.share(BLOBS), [b"last"])
         await arrivals(meshes[1], 1, BLOBS)
         assert {row.route for end in ends for row in sites.status(folder_of(*end)).routes} == {
             COUNTS.text,
@@ -205,7 +205,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
     async with pair(tmp_path, relay) as (oslo, bergen), oslo.node("edge") as edge:
         folder = folder_of(oslo, bergen)
         async with end(oslo):
-            await store(edge, edge.share(COUNTS), [7])
+            await store(edge, edge.bridge.share(COUNTS), [7])
             await eventually(lambda: any(row.backlog for row in sites.status(folder).routes))
         with open_journal(folder.journal) as journal:
             first = journal.bundle(journal.outgoing[COUNTS.address], 1)
@@ -237,7 +237,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
 async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, relay: str) -> None:
     async with site(tmp_path, "oslo") as oslo, site(tmp_path, "bergen") as bergen, oslo.node("edge") as edge:
         token = str(tmp_path / "token")
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await declare(oslo, "bergen", f'relay = "{relay}"\nsends = ["edge/>"]\n')
         await declare(bergen, "oslo", "")
         invited = await command(oslo, "invite", "bergen", "--out", token)
@@ -282,11 +282,11 @@ async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
             return sum(row.backlog for row in sites.status(folder).routes)
 
         async with oslo.node("edge") as edge:
-            await store(edge, edge.share(COUNTS), [1])
+            await store(edge, edge.bridge.share(COUNTS), [1])
             await eventually(lambda: backlog() == 1)
         async with oslo.node("edge") as edge:
             personal = route("edge", "line", "counts", schema=Schema.int(), shreddable=True, retention="7d")
-            await store(edge, edge.share(personal), [2])
+            await store(edge, edge.bridge.share(personal), [2])
             await eventually(lambda: backlog() > 1 or "it is shreddable" in str(sites.status(folder)))
         assert backlog() == 1
 
@@ -302,7 +302,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         end(oslo) as sending,
         end(bergen) as receiving,
     ):
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         mirror = mirror_of(COUNTS.addr, "oslo")
         await store(edge, shared, [1, 2], key="a")
         await shared.reached("replicated", WAIT_S)
@@ -349,7 +349,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
                 await Vouchers(parts_of(operator).voter_client).open(other, 0)
         async with bergen.node("outsider", granted=False) as outsider:
             events = collect(outsider, FROM_OSLO)
-            outsider.read(FROM_OSLO)
+            outsider.bridge.read(FROM_OSLO)
             await eventually(lambda: len(events) >= 2)
             assert [(one.key, one.payload) for one in events] == [("a", None)] * 2
             link = await outsider.admin.query(LINK_SHOW, SiteQuery("oslo"), node="link-1", timeout=WAIT_S)
@@ -378,7 +378,7 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
         for mesh in (oslo, *ring):
             last = await stack.enter_async_context(end(mesh))
         edge = await stack.enter_async_context(oslo.node("edge"))
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         events = collect(edge)
         for number in range(3):
             await store(edge, shared, [number])
@@ -392,7 +392,7 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
         for mesh in ring:
             assert values(await arrivals(mesh, 3)) == [0, 1, 2]
         with pytest.raises(GrantDenied, match="end of a link"):
-            await last.read(FROM_OSLO).ready(WAIT_S)
+            await last.bridge.read(FROM_OSLO).ready(WAIT_S)
         async with ring[1].node("office") as office, asyncio.timeout(WAIT_S):
             while (await office.diagnostics.why(events[-1].id)).node != "edge@oslo":
                 pass
@@ -414,15 +414,15 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
         end(bergen),
         asyncio.timeout(WAIT_S),
     ):
-        edge.share(COUNTS)
-        secret = edge.graph.publish(PRIVATE, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
-        order = office.graph.publish(route("office", "line", "order", schema=Schema.int()), 0)
-        unsent = edge.graph.publish(BLOBS, b"", parents=[secret, order.id])
+        edge.bridge.share(COUNTS)
+        secret = edge.bridge.graph.publish(PRIVATE, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
+        order = office.bridge.graph.publish(route("office", "line", "order", schema=Schema.int()), 0)
+        unsent = edge.bridge.graph.publish(BLOBS, b"", parents=[secret, order.id])
         events = collect(office, FROM_OSLO)
-        edge.graph.publish(COUNTS, 2, parents=[unsent])
-        office.read(FROM_OSLO)
+        edge.bridge.graph.publish(COUNTS, 2, parents=[unsent])
+        office.bridge.read(FROM_OSLO)
         await eventually(lambda: events)
-        effect = office.graph.publish(alarm, 3, parents=events)
+        effect = office.bridge.graph.publish(alarm, 3, parents=events)
         while not (sent := (await office.diagnostics.why(effect.id)).causes[0]).causes[0].known:
             pass
         (cause,) = sent.causes
@@ -449,7 +449,7 @@ async def test_a_pipeline_combines_the_latest_values_of_all_sites(tmp_path: Path
         oslo.node("edge") as first,
         bergen.node("edge") as second,
     ):
-        await store(first, first.share(stock), [8, 9], key="bolt")
+        await store(first, first.bridge.share(stock), [8, 9], key="bolt")
         total = route("edge/line/total", int)
         totals = collect(second, total)
         shares = second.pipe(stock.at_site("*")).map(struct(site=mf.device, count=mf.value)).key_by(mf.key)

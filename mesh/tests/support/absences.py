@@ -22,9 +22,9 @@ async def switch_off_for(mesh: SimulatedMesh, days: float, *voters: str) -> None
 async def check_flow(mesh: SimulatedMesh, producer: mf.Node, reader: mf.Node) -> None:
     """Return when a live event of `edge` has arrived."""
     values: list[int] = []
-    reader.graph.observe(LEVEL, lambda event: values.append(event.value))
-    await producer.share(LEVEL).ready()
-    await reader.read(LEVEL).ready()
+    reader.bridge.graph.observe(LEVEL, lambda event: values.append(event.value))
+    await producer.bridge.share(LEVEL).ready()
+    await reader.bridge.read(LEVEL).ready()
     value = mesh.random.getrandbits(32)
-    producer.graph.publish(LEVEL, value)
+    producer.bridge.graph.publish(LEVEL, value)
     await mesh.until(lambda: value in values, 10)

@@ -13,8 +13,8 @@ async def arrives(owner: Node, reader: Node, value: int) -> None:
     """Publish until the reader has the value."""
 
     def there() -> bool:
-        owner.graph.publish(LEVEL, value)
-        latest = reader.graph.latest(LEVEL)
+        owner.bridge.graph.publish(LEVEL, value)
+        latest = reader.bridge.graph.latest(LEVEL)
         return latest is not None and latest.value == value
 
     await until(there)

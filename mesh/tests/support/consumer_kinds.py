@@ -76,8 +76,8 @@ class Job:
         #: the numbers whose effect has happened, or whose result was stored
         self.done: list[int] = []
         self._results: list[int] = []
-        source.graph.observe(RESULTS, self._collect)
-        source.read(RESULTS, since="first")
+        source.bridge.graph.observe(RESULTS, self._collect)
+        source.bridge.read(RESULTS, since="first")
 
     @classmethod
     async def create(cls, mesh: SimulatedMesh, kind: str) -> Job:
@@ -199,8 +199,8 @@ class Job:
         return await self.mesh.restart(node)
 
     async def store(self, *numbers: int, settle_s: float = 1) -> list[mf.Event[int]]:
-        bridge = await self.source.share(NUMBERS).ready()
-        events = [self.source.graph.publish(NUMBERS, number, key=str(number)) for number in numbers]
+        bridge = await self.source.bridge.share(NUMBERS).ready()
+        events = [self.source.bridge.graph.publish(NUMBERS, number, key=str(number)) for number in numbers]
         await bridge.reached("broker")
         await self.mesh.advance(settle_s)
         return events

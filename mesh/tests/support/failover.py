@@ -47,6 +47,6 @@ def checkpoints_of(consumer: Consumer) -> BrokerCheckpoints:
 def collect(node: Node, r: Route[T]) -> list[Event[T]]:
     """A list that gets all stored events of a route."""
     events: list[Event[T]] = []
-    node.graph.observe(r, events.append)
-    node.read(r, since="first")
+    node.bridge.graph.observe(r, events.append)
+    node.bridge.read(r, since="first")
     return events

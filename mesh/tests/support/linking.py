@@ -288,7 +288,7 @@ async def arrivals(
     r = r.at_site(site)
     async with mesh.node("reader") as reader:
         events = collect(reader, r)
-        bridge = await reader.read(r, **options).ready(WAIT_S)
+        bridge = await reader.bridge.read(r, **options).ready(WAIT_S)
         await eventually(lambda: len(events) >= count and bridge.counters["caught_up"])
         assert not any(
             row.unexplained

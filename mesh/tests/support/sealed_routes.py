@@ -34,9 +34,9 @@ def signed(mesh: LocalMesh, name: str, pattern: str, action: Action = READING, d
 
 def delivered(node: Node, r: Any = FLOW) -> int:
     """Events of a route at a reader."""
-    return int(node.read(r).counters["delivered"])
+    return int(node.bridge.read(r).counters["delivered"])
 
 
 def lost(node: Node, r: Any = FLOW) -> dict[str, int]:
     """What a reader lost, by reason."""
-    return dict(node.read(r).counters["dropped"])
+    return dict(node.bridge.read(r).counters["dropped"])

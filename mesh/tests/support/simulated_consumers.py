@@ -48,13 +48,13 @@ class Plant:
 
     def collect(self, r: Route[int]) -> list[int]:
         values = list[int]()
-        self._reader.graph.observe(r, lambda event: values.append(event.value))
-        self._reader.read(r, since="first")
+        self._reader.bridge.graph.observe(r, lambda event: values.append(event.value))
+        self._reader.bridge.read(r, since="first")
         return values
 
     async def store(self, values: Iterable[Any], r: Route[Any] = NUMBERS) -> None:
-        bridge = await self.source.share(r).ready()
-        self.source.graph.publish_many(r, list(values))
+        bridge = await self.source.bridge.share(r).ready()
+        self.source.bridge.graph.publish_many(r, list(values))
         await bridge.reached("broker")
 
     async def workers(self, *declares: Declare) -> list[Node]:

@@ -33,7 +33,7 @@ READING = Action.META_READ | Action.PAYLOAD_OPEN
 def collect(node: Node, r: Route[Any] = COUNTS) -> list[Event[Any]]:
     """Return a list that gets the events of a route."""
     events: list[Event[Any]] = []
-    node.graph.observe(r, events.append, replay_latest=False)
+    node.bridge.graph.observe(r, events.append, replay_latest=False)
     return events
 
 
@@ -60,7 +60,7 @@ def values(events: Iterable[Event[Any]]) -> list[Any]:
 async def store(node: Node, bridge: Publisher, items: Iterable[Any], key: str | None = None) -> None:
     """Publish, and wait for the broker."""
     for item in items:
-        node.graph.publish(bridge.route, item, key=key)
+        node.bridge.graph.publish(bridge.route, item, key=key)
     await bridge.reached("broker", WAIT_S)
 
 
@@ -70,7 +70,7 @@ async def read_all(
     """Start a node, and return what it reads from the store."""
     async with mesh.node(node) as reader:
         events = collect(reader, r)
-        bridge = await reader.read(r, **options).ready(WAIT_S)
+        bridge = await reader.bridge.read(r, **options).ready(WAIT_S)
         await eventually(lambda: bridge.counters["caught_up"])
     return events
 

@@ -39,8 +39,8 @@ async def allow(mesh: LocalMesh, operator: Node, name: str, pattern: str, *cavea
 async def writing(mesh: LocalMesh, *caveats: Caveat) -> AsyncIterator[tuple[Node, Node, Shadow[Any, Any]]]:
     """(edge, panel, the lamp's shadow): edge shares the lamp's request route, panel may write on it."""
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shadow = edge.graph.writes.bind(LAMP)
-        await edge.share(LAMP.request).ready(WAIT_S)
+        shadow = edge.bridge.graph.writes.bind(LAMP)
+        await edge.bridge.share(LAMP.request).ready(WAIT_S)
         async with mesh.node("panel"):
             pass
         await allow(mesh, operator, "panel", LAMP.request.address, *caveats)

@@ -184,7 +184,7 @@ async def test_appends_continue_a_trace_up_to_the_rate_limit(
 ) -> None:
     edge = await simulated_mesh.start("edge")
     with trace.get_tracer("shop").start_as_current_span("request"):
-        events = [event for _ in range(5) for event in await edge.append(CARDS, [("1", {})] * 100)]
+        events = [event for _ in range(5) for event in await edge.bridge.append(CARDS, [("1", {})] * 100)]
     assert sum(event.sampled for event in events) in (100, 200)
 
 

@@ -34,7 +34,7 @@ async def faults(mesh: SimulatedMesh) -> dict[str, Scrape]:
     centre = await mesh.add_site("centre")
     edge = await mesh.start("edge")
     await mesh.link(centre, routes=["edge/>"], options='offline_max = "1m"')
-    bridge = edge.share(COUNTS.with_options(retention="1m"))
+    bridge = edge.bridge.share(COUNTS.with_options(retention="1m"))
     await store(edge, bridge, [1])
     await bridge.reached("replicated", 60)
     scrapes = {"well": await scrape(mesh), "down": {}}

@@ -62,7 +62,7 @@ def test_lag_and_problems_of_a_slow_and_then_stopped_consumer(route: mf.Route[in
         assert await scraped(mesh, "problems", node="worker", kind="dead_letters") == [1]
 
         for order in range(100):
-            shop.graph.publish(ORDERS, order)
+            shop.bridge.graph.publish(ORDERS, order)
         await mesh.advance("20s")
         assert await scraped(mesh, "consumer_lag_events", consumer="bill") == [pytest.approx(80, abs=3)]
         # The quiet time before these events does not count.
@@ -71,7 +71,7 @@ def test_lag_and_problems_of_a_slow_and_then_stopped_consumer(route: mf.Route[in
 
         await mesh.stop("worker")
         for order in range(50):
-            shop.graph.publish(ORDERS, order)
+            shop.bridge.graph.publish(ORDERS, order)
         await mesh.advance("20s")
         assert await scraped(mesh, "consumer_lag_events") == [pytest.approx(130, abs=5)]
         assert await scraped(mesh, "consumer_lag_seconds") == [pytest.approx(41, abs=4)]

@@ -79,7 +79,7 @@ async def test_a_rejected_live_route_makes_its_node_unready(simulated_mesh: Simu
     await simulated_mesh.apply(RULES)
     shop, other = await simulated_mesh.start("shop", "other")
     await shop.publish(ORDERS, 1, until="broker")
-    bridge = other.share(route("shop/sales/orders", str))
+    bridge = other.bridge.share(route("shop/sales/orders", str))
     await check_unready(simulated_mesh, other, "is rejected")
     assert not await failed_checks(shop)
     await bridge.close()

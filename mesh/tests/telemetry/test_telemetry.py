@@ -44,13 +44,13 @@ def sink(monkeypatch: pytest.MonkeyPatch) -> Any:
 async def joined(mesh: LocalMesh, hub: Node, edge: Node, *routes: Any) -> None:
     for r in routes:
         owner, reader = (edge, hub) if r.addr.owner == "edge" else (hub, edge)
-        await owner.share(r).ready(WAIT_S)
-        await reader.read(r).ready(WAIT_S)
+        await owner.bridge.share(r).ready(WAIT_S)
+        await reader.bridge.read(r).ready(WAIT_S)
 
 
 async def until_latest(node: Node, r: Any) -> Event[Any]:
     async with asyncio.timeout(WAIT_S):
-        async for event in node.graph.stream(r):
+        async for event in node.bridge.graph.stream(r):
             return event
     raise AssertionError("unreachable")
 
@@ -69,8 +69,8 @@ async def waited(sink: OtlpSink, *names: str, trace: str = "") -> dict[str, Seen
 async def test_one_trace_goes_from_the_edge_over_the_hub_and_back(mesh: LocalMesh, sink: OtlpSink) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await joined(mesh, hub, edge, RAW, MEAN)
-        hub.graph.pipe(RAW).map(lambda value: value / 2).into(MEAN)
-        event = edge.graph.publish(RAW, 870.0, correlation="batch-7")
+        hub.bridge.graph.pipe(RAW).map(lambda value: value / 2).into(MEAN)
+        event = edge.bridge.graph.publish(RAW, 870.0, correlation="batch-7")
         derived = await until_latest(edge, MEAN)
         spans = await waited(
             sink,
@@ -109,7 +109,7 @@ async def test_one_trace_goes_from_the_edge_over_the_hub_and_back(mesh: LocalMes
 async def test_spans_carry_the_attributes_of_their_event(mesh: LocalMesh, sink: OtlpSink) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await joined(mesh, hub, edge, RAW)
-        event = edge.graph.publish(
+        event = edge.bridge.graph.publish(
             RAW, 1.0, correlation="batch-7", taints=("TIME_ESTIMATED",), time=10**9, key="a"
         )
         spans = await waited(sink, "edge publish edge/thermal/raw", "hub process edge/thermal/raw")
@@ -144,11 +144,11 @@ async def test_spans_carry_the_attributes_of_their_event(mesh: LocalMesh, sink: 
 async def test_inputs_of_two_traces_are_links_of_a_new_one(mesh: LocalMesh, sink: OtlpSink) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await joined(mesh, hub, edge, RAW, OTHER)
-        edge.graph.publish(RAW, 1.0)
-        edge.graph.publish(OTHER, 2.0)
+        edge.bridge.graph.publish(RAW, 1.0)
+        edge.bridge.graph.publish(OTHER, 2.0)
         arrived = await until_latest(hub, RAW)
         two = await until_latest(hub, OTHER)
-        both = hub.graph.publish(MEAN, 1.5, parents=(arrived, two))
+        both = hub.bridge.graph.publish(MEAN, 1.5, parents=(arrived, two))
         spans = await waited(
             sink,
             "hub process edge/thermal/raw",
@@ -166,7 +166,7 @@ async def test_inputs_of_two_traces_are_links_of_a_new_one(mesh: LocalMesh, sink
 async def test_a_refusal_is_a_span_with_an_error(mesh: LocalMesh, sink: OtlpSink) -> None:
     async with mesh.node("hub"), mesh.node("outsider", granted=False) as outsider:
         with pytest.raises(GrantDenied):
-            outsider.read(RAW)
+            outsider.bridge.read(RAW)
         spans = await waited(sink, "outsider deny META_READ")
     refused = spans["outsider deny META_READ"]
     assert refused.error == "grant_denied"
@@ -186,7 +186,7 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
     edge = Node("edge", mesh.context, telemetry=on)  # type: ignore[arg-type] # a running mesh has one
     async with hub, edge:
         await joined(mesh, hub, edge, RAW)
-        event = edge.graph.publish(RAW, 1.0)
+        event = edge.bridge.graph.publish(RAW, 1.0)
         await until_latest(hub, RAW)
         async with asyncio.timeout(WAIT_S):
             trace = NO_TRACE
@@ -203,7 +203,7 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
 
 async def test_without_a_variable_nothing_is_sampled(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
-        assert not hub.graph.publish(MEAN, 1.0).sampled
+        assert not hub.bridge.graph.publish(MEAN, 1.0).sampled
         assert parts_of(hub).diagnostics.recorder.counters() == {
             "recorded": 0,
             "exported": 0,

@@ -127,7 +127,7 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     async with mesh.node("hub") as hub:
-        await hub.share(SECRET).ready(WAIT_S)
+        await hub.bridge.share(SECRET).ready(WAIT_S)
         member = await join_as(mesh, "gate", tmp_path / "gate")
         async with Node.open(state_dir=member.path) as gate:
             for r in (SECRET, LINE):
@@ -233,12 +233,12 @@ async def test_a_command_that_is_none_leaves_a_short_trace(mesh: LocalMesh, tmp_
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_grant_reaches_no_further_back_by_other_questions(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
-        await hub.share(SECRET).ready(WAIT_S)
+        await hub.bridge.share(SECRET).ready(WAIT_S)
         member = await join_as(mesh, "gate", tmp_path / "gate")
-        old = hub.graph.publish(SECRET, 1)
+        old = hub.bridge.graph.publish(SECRET, 1)
         since_ms = time.time_ns() // 1_000_000 + 1
         await until(lambda: time.time_ns() // 1_000_000 > since_ms)
-        new = hub.graph.publish(SECRET, 2)
+        new = hub.bridge.graph.publish(SECRET, 2)
         actions = ("META_READ", "PAYLOAD_OPEN", "REPLAY_READ")
         words = [word for action in actions for word in ("--action", action)]
         caveat = ("--caveat", f"since-ms={since_ms}")
@@ -264,7 +264,7 @@ async def test_a_grant_reaches_no_further_back_by_other_questions(mesh: LocalMes
 
 async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await hub.share(SECRET).ready(WAIT_S)
+        await hub.bridge.share(SECRET).ready(WAIT_S)
         asked = GraphQueryRequest("watch", {"route": SECRET.address, "count": 1}, deadline_ms=3_600_000)
         watches = [
             asyncio.ensure_future(
@@ -276,7 +276,7 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
         async with asyncio.timeout(WAIT_S):
             assert await asyncio.to_thread(lambda: True)
             assert (await edge.admin.query(ROWS, RowsQuery(("routes",)), node="hub")).routes
-        hub.graph.publish(SECRET, 7)
+        hub.bridge.graph.publish(SECRET, 7)
         async with asyncio.timeout(WAIT_S):
             answers = await asyncio.gather(*watches)
         assert all(isinstance(row := page.rows[0], EventRow) and row.event["value"] == 7 for page in answers)

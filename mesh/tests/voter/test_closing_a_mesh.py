@@ -29,9 +29,9 @@ async def test_closing_a_mesh_leaves_each_node_only_its_own_routes_and_its_roles
     shown: list[int] = []
     overheard: list[int] = []
     for node, values in ((panel, shown), (visitor, overheard)):
-        node.graph.observe(STROKES, lambda event, values=values: values.append(event.value))  # type: ignore[misc]
-        node.read(STROKES)
-    press.share(STROKES)
+        node.bridge.graph.observe(STROKES, lambda event, values=values: values.append(event.value))  # type: ignore[misc]
+        node.bridge.read(STROKES)
+    press.bridge.share(STROKES)
     await mesh.advance(2)
     await press.publish(STROKES, 1)
     epochs = press.admin.policy.epochs.timeline(())[-1]

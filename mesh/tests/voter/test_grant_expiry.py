@@ -105,8 +105,8 @@ async def test_the_keys_of_an_expired_grant_open_no_new_events(
         grant = await issue(mesh, operator, folder.keys.node_pub, pattern)
         async with guest_of(folder) as guest:
             kept = parts_of(guest).sealing.keyring
-        await edge.share(LEVEL).ready(WAIT_S)
-        reader = await hub.read(LEVEL).ready(WAIT_S)
+        await edge.bridge.share(LEVEL).ready(WAIT_S)
+        reader = await hub.bridge.read(LEVEL).ready(WAIT_S)
         owner = parts_of(edge)
         before = owner.sealing.keyring.key_for("d", LEVEL.addr, owner.me.clock.now_ms())[2]
         kept.key_at("d", LEVEL.addr, before)
@@ -121,7 +121,7 @@ async def test_the_keys_of_an_expired_grant_open_no_new_events(
         with pytest.raises(KeyMissing):
             kept.key_for("d", LEVEL.addr, owner.me.clock.now_ms())
         assert members_epoch(hub) == 1
-        edge.graph.publish(LEVEL, 1)
+        edge.bridge.graph.publish(LEVEL, 1)
         await until(lambda: reader.counters["delivered"] == 1)
 
 
@@ -146,7 +146,7 @@ async def test_an_expired_owner_is_cut_off_stays_a_member_and_can_get_a_new_gran
             await until(
                 lambda: list(parts.me.grants) == [again.hash] and not parts.connection.transport.narrow
             )
-            await guest.share(LEVEL).ready(WAIT_S)
+            await guest.bridge.share(LEVEL).ready(WAIT_S)
 
 
 @pytest.mark.real_server("the server's own permissions")
@@ -363,7 +363,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, mesh.node("edge") as edge:
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, [1])
         await issue(mesh, operator, outsider_of(mesh), COUNTS.address, seconds=DAY_S)
         folder = await joined(mesh, tmp_path / "guest")
@@ -372,7 +372,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
             listener = await follow(mesh, folder, guest)
         async with contextlib.AsyncExitStack() as stack, mesh.node("outsider", granted=False) as other:
             events = collect(other)
-            await other.read(COUNTS, since="first").ready(WAIT_S)
+            await other.bridge.read(COUNTS, since="first").ready(WAIT_S)
             await eventually(lambda: values(events) == [1])
             try:
                 assert grant.tag in await readers_at(hub)

@@ -60,12 +60,12 @@ async def grants_of(operator: Node, name: str) -> list[str]:
 
 async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(SECRET).ready(WAIT_S)
-        await hub.read(SECRET).ready(WAIT_S)
+        await edge.bridge.share(SECRET).ready(WAIT_S)
+        await hub.bridge.read(SECRET).ready(WAIT_S)
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         stolen = (folder.path / "login.jwt").read_text()
         async with Node.open("guest", context=folder.path / "context.json") as guest:
-            await guest.read(SECRET).ready(WAIT_S)
+            await guest.bridge.read(SECRET).ready(WAIT_S)
             thief = client_of(mesh, folder, stolen)
             await thief.connect()
             await thief.subscribe(
@@ -85,9 +85,9 @@ async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh
                     and parts_of(guest).connection.transport.connected
                 )
             )
-            edge.graph.publish(SECRET, "after")
-            await until(lambda: hub.read(SECRET).counters["delivered"] == 1)
-            assert hub.read(SECRET).counters["dropped"] == {}
+            edge.bridge.graph.publish(SECRET, "after")
+            await until(lambda: hub.bridge.read(SECRET).counters["delivered"] == 1)
+            assert hub.bridge.read(SECRET).counters["dropped"] == {}
             # A new grant brings a new login.
             fresh = again(mesh, folder)
             await operator.admin.query(GRANT_ISSUE, IssueGrant(fresh.raw), node="hub")
@@ -156,7 +156,7 @@ async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(SECRET).ready(WAIT_S)
+        await edge.bridge.share(SECRET).ready(WAIT_S)
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         async with Node.open("guest", context=folder.path / "context.json") as guest:
             (first,) = await grants_of(operator, "guest")
@@ -164,7 +164,7 @@ async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
             await operator.admin.query(GRANT_ISSUE, IssueGrant(extra.raw), node="hub")
             await until(lambda: extra.hash in parts_of(guest).me.grants)
             wide = (folder.path / "login.jwt").read_text()
-            await guest.read(SECRET).ready(WAIT_S)
+            await guest.bridge.read(SECRET).ready(WAIT_S)
             await operator.admin.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until_refused(lambda: client_of(mesh, folder, wide))
             await until(
@@ -173,9 +173,9 @@ async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
                     and not parts_of(guest).connection.transport.narrow
                 )
             )
-            bridge = guest.read(SECRET)
+            bridge = guest.bridge.read(SECRET)
             seen = bridge.counters["delivered"]
-            edge.graph.publish(SECRET, "still read")
+            edge.bridge.graph.publish(SECRET, "still read")
             await until(lambda: bridge.counters["delivered"] > seen)
             assert bridge.counters["dropped"] == {}
         assert services_of(hub).login_revoker.pushed >= 2

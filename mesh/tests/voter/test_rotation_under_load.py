@@ -67,7 +67,7 @@ class Load:
             # After a pause of the machine the load does not burst: it measures loss, and not queues.
             step = min(due - self.sent, RATE_HZ // 10)
             if step > 0:
-                self._node.graph.publish_many(self._route, list(range(self.sent, self.sent + step)))
+                self._node.bridge.graph.publish_many(self._route, list(range(self.sent, self.sent + step)))
                 self.sent += step
             await asyncio.sleep(TICK_S)
 
@@ -87,8 +87,8 @@ def vector(frame: bytes) -> bytes:
 
 async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(FLOW).ready(WAIT_S)
-        await hub.read(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
+        await hub.bridge.read(FLOW).ready(WAIT_S)
         with Load(edge) as load:
             await until(lambda: delivered(hub) > 2000)
             for target in (FLOW.address, "read.logical.edge.>", ">"):
@@ -109,8 +109,8 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.live.outgoing.REPORT_S", 0.0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(FLOW).ready(WAIT_S)
-        await hub.read(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
+        await hub.bridge.read(FLOW).ready(WAIT_S)
         parts = parts_of(edge)
         with monkeypatch.context() as late:
             late.setattr(parts.sealing.keyring, "install", lambda packet, voters: 0)
@@ -118,7 +118,7 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
             await until(
                 lambda: any(parts.sealing.keyring.epochs.vector(FLOW.addr.tokens, parts.me.clock.now_ms()))
             )
-            edge.graph.publish(FLOW, 1)
+            edge.bridge.graph.publish(FLOW, 1)
             await until(lambda: "waiting for keys" in str(parts.diagnostics.problems.lines()))
         await until(
             lambda: delivered(hub) == 1 and "waiting for keys" not in str(parts.diagnostics.problems.lines())
@@ -127,14 +127,14 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
 
 async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(FLOW).ready(WAIT_S)
-        await hub.read(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
+        await hub.bridge.read(FLOW).ready(WAIT_S)
         async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", FLOW.address)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider", granted=False) as reader:
-            await reader.read(FLOW).ready(WAIT_S)
+            await reader.bridge.read(FLOW).ready(WAIT_S)
             recorded: list[bytes] = []
             tap = parts_of(reader).connection.subjects.route_any_site("d", FLOW.addr)
 
@@ -174,14 +174,14 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
 
 async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
         reader_grant_below = "read.logical.edge.line.>"
         async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", reader_grant_below)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider", granted=False) as reader:
-            await reader.read(FLOW).ready(WAIT_S)
+            await reader.bridge.read(FLOW).ready(WAIT_S)
             # The packet goes missing on its way: the node has to notice by the first frame it cannot open.
             await parts_of(reader).policy_sync.subscriptions[0].close()
             with Load(edge) as load:
@@ -201,8 +201,8 @@ async def test_a_heartbeat_does_not_count_events_as_lost_that_wait_for_their_key
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.member.pending_frames.AGE_MS_MAX", 60_000)
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as reader:
-        sender: Any = edge.share(FLOW)
-        bridge: Any = reader.read(FLOW)
+        sender: Any = edge.bridge.share(FLOW)
+        bridge: Any = reader.bridge.read(FLOW)
         await bridge.ready(WAIT_S)
 
         def without_key(*_: object, **__: object) -> None:
@@ -210,7 +210,7 @@ async def test_a_heartbeat_does_not_count_events_as_lost_that_wait_for_their_key
 
         with monkeypatch.context() as patched:
             patched.setattr(parts_of(reader).sealing.opener, "open_events", without_key)
-            edge.graph.publish_many(FLOW, range(207))
+            edge.bridge.graph.publish_many(FLOW, range(207))
             await until(lambda: sender.next_seq == 208 and bridge.flow("panel")[0].offered == 207)
             (row,) = bridge.flow("panel")
             assert (row.dropped, row.pending, row.unexplained) == ({}, 207, 0)
@@ -230,9 +230,9 @@ async def test_a_route_that_is_shared_before_its_key_arrives_waits_for_it(
 
         with monkeypatch.context() as patched:
             patched.setattr(parts_of(edge).sealing.keyring, "key_for", without_key)
-            await edge.share(FLOW).ready(WAIT_S)
-            await hub.read(FLOW).ready(WAIT_S)
-            edge.graph.publish_many(FLOW, range(5))
+            await edge.bridge.share(FLOW).ready(WAIT_S)
+            await hub.bridge.read(FLOW).ready(WAIT_S)
+            edge.bridge.graph.publish_many(FLOW, range(5))
             await until(lambda: refused)
         await until(lambda: delivered(hub) == 5)
         assert lost(hub) == {}
@@ -243,14 +243,14 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.member.pending_frames.AGE_MS_MAX", 50)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
         async with mesh.node("outsider", granted=False):
             pass
         await operator.admin.query(
             GRANT_ISSUE, IssueGrant(signed(mesh, "outsider", "read.logical.edge.line.>").raw), node="hub"
         )
         async with mesh.node("outsider", granted=False) as reader:
-            await reader.read(FLOW).ready(WAIT_S)
+            await reader.bridge.read(FLOW).ready(WAIT_S)
             # Neither the packet nor the answer to asking for it arrives.
             await parts_of(reader).policy_sync.subscriptions[0].close()
 
@@ -262,7 +262,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
                 await until(lambda: delivered(reader) > 100)
                 await operator.admin.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
                 await until(lambda: parts_of(reader).policy_sync.pending.discarded > 0)
-            bridge: Any = reader.read(FLOW)
+            bridge: Any = reader.bridge.read(FLOW)
             await until(lambda: bridge.flow("outsider")[0].dropped.get("epoch_unknown", 0) > 0)
             assert bridge.flow("outsider")[0].unexplained == 0
             assert load.sent > bridge.counters["delivered"]
@@ -271,7 +271,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
 
 def attach(node: Node) -> int:
     """The first number the reader counted."""
-    bridge: Any = node.read(FLOW)
+    bridge: Any = node.bridge.read(FLOW)
     (known,) = bridge.inlet.producers()
     producer = known.producer
     incarnation = known.incarnation
@@ -280,9 +280,9 @@ def attach(node: Node) -> int:
 
 async def test_a_revoked_producer_is_refused_at_once_even_backdated(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(FLOW).ready(WAIT_S)
-        await hub.read(FLOW).ready(WAIT_S)
-        edge.graph.publish(FLOW, 1)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
+        await hub.bridge.read(FLOW).ready(WAIT_S)
+        edge.bridge.graph.publish(FLOW, 1)
         await until(lambda: delivered(hub) == 1)
         listed = (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
         own = [row.id for row in listed if row.subject == "edge"]
@@ -321,9 +321,9 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
     monkeypatch.setattr("meshfold_mesh.voter.key_handlers.CONFIRM_S", WAIT_S)
     monkeypatch.setattr("meshfold_mesh.voter.key_handlers.CONFIRM_TRIES", int(5 * WAIT_S))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(VAULT).ready(WAIT_S)
-        await hub.read(VAULT).ready(WAIT_S)
-        edge.graph.publish(VAULT, 7)
+        await edge.bridge.share(VAULT).ready(WAIT_S)
+        await hub.bridge.read(VAULT).ready(WAIT_S)
+        edge.bridge.graph.publish(VAULT, 7)
         await until(lambda: delivered(hub, VAULT) == 1)
         with pytest.raises(WiringError, match="shreddable"):
             await operator.admin.query(KEY_SHRED, ShredKey(FLOW.address, epoch=0), node="hub")
@@ -338,7 +338,7 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
                 parts_of(node).sealing.keyring.key_at("d", VAULT.addr, (65535,) * 6 + (1,))
         assert not mesh_store(hub).holds_outside("d", VAULT.addr.tokens, 1)
         # The route goes on under its next epoch, and queries to the new wrapping keys arrive.
-        edge.graph.publish(VAULT, 8)
+        edge.bridge.graph.publish(VAULT, 8)
         await until(lambda: delivered(hub, VAULT) == 2)
         assert (await operator.admin.query(REPORT, ReportQuery(), node="edge")).name == "edge"
         # What was sealed to the replaced keys opens for a while, and never after.
@@ -366,7 +366,7 @@ async def test_who_was_away_when_a_voter_replaced_its_wrapping_key_is_told_the_n
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("edge") as edge:
-            await edge.share(VAULT).ready(WAIT_S)
+            await edge.bridge.share(VAULT).ready(WAIT_S)
         before = parts_of(hub).me.identity.wrap_pub
         await operator.admin.query(KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S)
         assert parts_of(hub).me.keys.wrap_pub != before
@@ -411,17 +411,17 @@ async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_
     mesh: LocalMesh,
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(FLOW).ready(WAIT_S)
-        await hub.read(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
+        await hub.bridge.read(FLOW).ready(WAIT_S)
         keeper = parts_of(edge).trust.policy
         heard = keeper._heard_ms
         assert heard is not None
         keeper._heard_ms = parts_of(edge).me.clock.mono_ms() - GRACE_MS + 60_000
-        edge.graph.publish(FLOW, 1)
+        edge.bridge.graph.publish(FLOW, 1)
         await until(lambda: delivered(hub) == 1)
         keeper._heard_ms = parts_of(edge).me.clock.mono_ms() - GRACE_MS - 1000
-        shared = await edge.share(VAULT).ready(WAIT_S)
-        edge.graph.publish(FLOW, 2)
+        shared = await edge.bridge.share(VAULT).ready(WAIT_S)
+        edge.bridge.graph.publish(FLOW, 2)
         for node in (edge, hub, edge, hub):
             await node.diagnostics.transport.barrier()
         assert shared.state == "starting" and delivered(hub) == 1
@@ -433,23 +433,23 @@ async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_
 
 async def test_a_restarted_reader_takes_no_recorded_frame_again(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        await edge.share(FLOW).ready(WAIT_S)
+        await edge.bridge.share(FLOW).ready(WAIT_S)
         recorded: list[Message] = []
         async with mesh.node("third") as third:
-            await third.read(FLOW).ready(WAIT_S)
+            await third.bridge.read(FLOW).ready(WAIT_S)
             await parts_of(third).connection.transport.subscribe(
                 parts_of(third).connection.subjects.route_any_site("d", FLOW.addr), recorded.append
             )
-            edge.graph.publish_many(FLOW, list(range(100)))
+            edge.bridge.graph.publish_many(FLOW, list(range(100)))
             await until(lambda: delivered(third) == 100 and len(recorded) > 0)
         async with mesh.node("third") as third:
-            await third.read(FLOW).ready(WAIT_S)
+            await third.bridge.read(FLOW).ready(WAIT_S)
             frames = [message.data for message in recorded]
             for raw in frames:
                 with pytest.raises(FrameRejected) as caught:
                     parts_of(third).sealing.opener.open_events("d", FLOW.addr, raw)
                 assert caught.value.reason == "replay"
-            edge.graph.publish(FLOW, 100)
+            edge.bridge.graph.publish(FLOW, 100)
             await until(lambda: delivered(third) == 1)
 
 
@@ -458,8 +458,8 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
     words = route("edge", "line", "words", schema=Schema.str())
     canary = "canary-71c0ffee55"
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(words).ready(WAIT_S)
-        await hub.read(words).ready(WAIT_S)
+        await edge.bridge.share(words).ready(WAIT_S)
+        await hub.bridge.read(words).ready(WAIT_S)
         async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", words.address)
@@ -468,8 +468,8 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
         await listener.connect()
         try:
             async with mesh.node("outsider", granted=False) as reader:
-                await reader.read(words).ready(WAIT_S)
-                edge.graph.publish(words, canary)
+                await reader.bridge.read(words).ready(WAIT_S)
+                edge.bridge.graph.publish(words, canary)
                 await until(lambda: delivered(reader, words) == 1)
                 # What it knows stays with it: a thief forgets nothing, whatever the honest code does.
                 stolen: Keyring = parts_of(reader).sealing.keyring
@@ -482,7 +482,7 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
                 # The producer may hear of the revocation later than the reader.
                 await until(lambda: grant.hash in parts_of(edge).trust.policy.record.revoked)
                 for number in range(100):
-                    edge.graph.publish(words, f"{canary} {number}")
+                    edge.bridge.graph.publish(words, f"{canary} {number}")
                     await until(lambda number=number: delivered(hub, words) == number + 2)
                 await until(lambda: len(heard) >= 100)
                 assert all(canary.encode() not in frame for frame in heard)

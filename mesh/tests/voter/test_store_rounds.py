@@ -53,7 +53,7 @@ async def test_growing_and_expiring_routes_are_saved_twice_a_minute(
         await publish_for(mesh, edge, 120, WATTS, by_age, by_count)
     for route in (WATTS, by_age, by_count):
         assert 3 <= sum(call.args[1].endswith(route.address) for call in put.call_args_list) <= 5
-        assert edge.share(route).counters["unconfirmed"] <= 40
+        assert edge.bridge.share(route).counters["unconfirmed"] <= 40
     for route in (by_age, by_count):
         state = (await edge.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
         assert state is not None and 15 <= state.events <= 35
@@ -66,7 +66,7 @@ async def test_a_fast_writer_does_not_wait_for_the_regular_save(
     monkeypatch.setattr(ledger, "UNSAVED_BYTES_MAX", 1000)
     edge = await simulated_mesh.start("edge")
     await publish_for(simulated_mesh, edge, 26, WATTS)
-    assert edge.share(WATTS).counters["unconfirmed"] <= 9
+    assert edge.bridge.share(WATTS).counters["unconfirmed"] <= 9
 
 
 async def test_events_expire_while_the_store_is_too_full_for_attestations(
@@ -115,7 +115,7 @@ async def test_a_voter_that_is_behind_is_reported_and_not_polled(
         problems = str((await mesh.status()).problems)
         assert "s behind in counting" in problems and "edge/meter/watts" in problems
         assert await lag() is None
-    await mesh.until(lambda: not edge.share(WATTS).counters["unconfirmed"], within=90)
+    await mesh.until(lambda: not edge.bridge.share(WATTS).counters["unconfirmed"], within=90)
     assert "behind in counting" not in str((await mesh.status()).problems)
     assert await lag() == 90
 

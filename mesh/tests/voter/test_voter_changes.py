@@ -38,12 +38,12 @@ COUNT = route("edge", "line", "count", schema=Schema.int())
 
 async def flows(machines: Machines, reader: str) -> None:
     """Return when an event of `edge` has reached the reader."""
-    bridge = machines.nodes[reader].read(COUNT)
+    bridge = machines.nodes[reader].bridge.read(COUNT)
     edge = machines.nodes["edge"]
-    await edge.share(COUNT).ready(WAIT_S)
+    await edge.bridge.share(COUNT).ready(WAIT_S)
     await bridge.ready(WAIT_S)
     before = bridge.counters["delivered"]
-    edge.graph.publish(COUNT, 1)
+    edge.bridge.graph.publish(COUNT, 1)
     await until(lambda: bridge.counters["delivered"] > before)
 
 
@@ -325,9 +325,9 @@ async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         parts = parts_of(hub)
         ask = parts_of(operator).voter_client.ask
-        await edge.share(COUNT).ready(WAIT_S)
-        bridge = await operator.read(COUNT).ready(WAIT_S)
-        edge.graph.publish(COUNT, 1)
+        await edge.bridge.share(COUNT).ready(WAIT_S)
+        bridge = await operator.bridge.read(COUNT).ready(WAIT_S)
+        edge.bridge.graph.publish(COUNT, 1)
         await until(lambda: bridge.counters["delivered"])
         await until(lambda: parts.trust.directory.alive(parts_of(edge).me.identity.tag))
         before = parts.trust.policy_epoch

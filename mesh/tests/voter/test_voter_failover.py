@@ -117,8 +117,8 @@ async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_ca
 ) -> None:
     fence = Fence(tmp_path / "fence")
     async with three.node("edge") as edge, three.node("operator") as operator:
-        bridge: Any = operator.read(SECRET)
-        await edge.share(SECRET).ready(WAIT_S)
+        bridge: Any = operator.bridge.read(SECRET)
+        await edge.bridge.share(SECRET).ready(WAIT_S)
         tokens = [await led_once(edge, fence)]
         kept: dict[str, int] = {}
         for turn in range(2):
@@ -135,9 +135,9 @@ async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_ca
             grant = signed(three, "outsider", SECRET.address)
             await parts_of(operator).voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
             async with three.node("outsider", granted=False) as reader:
-                got: Any = reader.read(SECRET)
+                got: Any = reader.bridge.read(SECRET)
                 await got.ready(WAIT_S)
-                edge.graph.publish(SECRET, f"turn {turn}")
+                edge.bridge.graph.publish(SECRET, f"turn {turn}")
                 await until(lambda got=got: got.counters["delivered"] == 1)
                 await parts_of(operator).voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), ASK_S)
                 # The members take it: a majority has signed it.

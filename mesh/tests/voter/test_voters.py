@@ -165,9 +165,9 @@ async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Vot
             await voters.lead(name)
             assert voters.control(name).policy_store.tree.store.export_keys() == stock
         async with voters.mesh.node("edge") as edge:
-            bridge = voters.nodes[away].read(SECRET)
-            await edge.share(SECRET).ready(WAIT_S)
-            edge.graph.publish(SECRET, "under the newest key")
+            bridge = voters.nodes[away].bridge.read(SECRET)
+            await edge.bridge.share(SECRET).ready(WAIT_S)
+            edge.bridge.graph.publish(SECRET, "under the newest key")
             await until(lambda: bridge.counters["delivered"] == 1)
 
 

@@ -30,10 +30,10 @@ pytestmark = pytest.mark.slow
 async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         edge = await mesh.node("edge").__aenter__()
-        await edge.share(LEVEL).ready(WAIT_S)
-        await hub.read(LEVEL).ready(WAIT_S)
-        edge.graph.publish(LEVEL, 7)
-        await until(lambda: hub.graph.latest(LEVEL) is not None)
+        await edge.bridge.share(LEVEL).ready(WAIT_S)
+        await hub.bridge.read(LEVEL).ready(WAIT_S)
+        edge.bridge.graph.publish(LEVEL, 7)
+        await until(lambda: hub.bridge.graph.latest(LEVEL) is not None)
         await killed(edge)
         await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
         top, show, latest = await asyncio.gather(
@@ -59,7 +59,7 @@ async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast
     mesh: LocalMesh,
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a, worker(mesh, "b") as b:
-        shared = await edge.share(COUNTS).ready(WAIT_S)
+        shared = await edge.bridge.share(COUNTS).ready(WAIT_S)
         first, second = [
             await node.pipeline("ratio", failover=True, lease=LEASE_S)(
                 lambda graph: graph.pipe(COUNTS).map(lambda one: 1 / one).into(RATIO)
@@ -88,7 +88,7 @@ async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attemp
 
     async with mesh.node("hub") as hub:
         monkeypatch.setattr(EntryReader, "_open", fail)
-        hub.read(COUNTS, since="first")
+        hub.bridge.read(COUNTS, since="first")
         await until(lambda: len(seen) > 1)
         assert "hub: a reader of the store is waiting: no leader" in seen[1]
 

@@ -80,11 +80,11 @@ async def test_connectors_are_shown_without_their_secrets_and_observers_with_the
     shop.source("till", Till(), into=ORDERS)
     mesh.allow_failures("ZeroDivisionError")
 
-    @shop.graph.on(CLICKS)
+    @shop.bridge.graph.on(CLICKS)
     def ratio(event: mf.Event[int]) -> None:
         divmod(1, event.value)
 
-    shop.graph.publish(CLICKS, 0)
+    shop.bridge.graph.publish(CLICKS, 0)
     await mesh.advance(5)
     source, observer = (await mesh.command("exceptions --json")).json["nodes"]["shop"]
     assert (source["source"], source["text"]) == ("the source till", "ConnectionError: no session")

@@ -74,10 +74,10 @@ async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_no
 ) -> None:
     level = route("edge", "tank", "level", schema=Schema.float())
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await edge.share(level).ready(WAIT_S)
-        await hub.read(level).ready(WAIT_S)
-        edge.graph.publish(level, 1.0)
-        await until(lambda: hub.read(level).counters["delivered"] == 1)
+        await edge.bridge.share(level).ready(WAIT_S)
+        await hub.bridge.read(level).ready(WAIT_S)
+        edge.bridge.graph.publish(level, 1.0)
+        await until(lambda: hub.bridge.read(level).counters["delivered"] == 1)
 
         def tail() -> int:
             return sum(row.unknown_tail for row in parts_of(hub).bridges.incoming[level.address].flow("hub"))
@@ -175,7 +175,7 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
 async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) -> None:
     level = route("edge", "tank", "level", schema=Schema.float())
     async with mesh.node("hub") as hub:
-        hub.read(level)
+        hub.bridge.read(level)
         shown = (await command(mesh, "route", "show", level.text, "--json")).document
         assert shown["node"] is None and "published" not in shown and list(shown["readers"]) == ["hub"]
 
@@ -183,7 +183,7 @@ async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) ->
 async def test_a_reader_that_has_heard_no_producer_is_listed(mesh: LocalMesh) -> None:
     level = route("edge", "tank", "level", schema=Schema.int())
     async with mesh.node("hub") as hub:
-        hub.read(level)
+        hub.bridge.read(level)
         (row,) = (await command(mesh, "top", "--json")).document["routes"]
         assert (row["route"], row["reader"]) == (level.text, "hub")
         assert "no producer seen" in (await command(mesh, "audit", "flow")).out
@@ -210,9 +210,9 @@ async def test_an_operator_that_raises_is_logged_and_doctor_warns(
     monkeypatch.setattr("meshfold_mesh.node.failure_log.CHECK_S", 0.01)
     level, ratio = (route("hub", "tank", name, schema=Schema.float()) for name in ("level", "ratio"))
     async with mesh.node("hub") as hub:
-        hub.graph.pipe(level).map(lambda value: value / 0).into(ratio)
-        hub.graph.publish_many(level, [1.0, 2.0])
+        hub.bridge.graph.pipe(level).map(lambda value: value / 0).into(ratio)
+        hub.bridge.graph.publish_many(level, [1.0, 2.0])
         await until(lambda: "hub, failure 2: " in caplog.text)
-        hub.graph.publish(level, 3.0)
+        hub.bridge.graph.publish(level, 3.0)
         assert "3 at hub" in await found_at(hub, ProblemKind.FAILURES)
     assert caplog.text.count("ZeroDivisionError") == 1

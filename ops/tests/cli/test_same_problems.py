@@ -53,18 +53,20 @@ async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: 
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await until(lambda: parts_of(hub).trust.directory.alive(bytes.fromhex(edge.id)))
         assert not named(*(await status_of(operator)).problems)
-        edge.graph.problems.report("database", "the database refuses the login", fix="renew the password")
+        edge.bridge.graph.problems.report(
+            "database", "the database refuses the login", fix="renew the password"
+        )
         parts_of(edge).diagnostics.problems.report("test", "the audit log is lost")
         monkeypatch.setattr(parts_of(edge).reporter, "_disk", lambda: DiskSpace(2**20, 2**30))
         monkeypatch.setattr(
             "meshfold_mesh.node.introspection.mesh_monitor.consumer_findings", lambda *_: [LEADER_ONLY]
         )
-        with edge.graph.stream(LEVEL), Network(edge.graph, "plant") as net:
-            edge.graph.publish_many(LEVEL, range(500))
+        with edge.bridge.graph.stream(LEVEL), Network(edge.bridge.graph, "plant") as net:
+            edge.bridge.graph.publish_many(LEVEL, range(500))
             net.add("historian", insert, on_failure=Stop())
             net.start()
             net.publish("historian.row", 1)
-            await until(lambda: len(edge.graph.problems.open()) == 2)
+            await until(lambda: len(edge.bridge.graph.problems.open()) == 2)
 
             status, top, doctor, report = await asyncio.gather(
                 status_of(operator),

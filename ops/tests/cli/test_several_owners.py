@@ -18,9 +18,9 @@ ALARM = route("line", "press", "alarm", schema=Schema.int())
 async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for node in (a, b):
-            await node.share(ALARM).ready(WAIT_S)
-        b.graph.publish_many(ALARM, [1, 2])
-        a.graph.publish(ALARM, 3)
+            await node.bridge.share(ALARM).ready(WAIT_S)
+        b.bridge.graph.publish_many(ALARM, [1, 2])
+        a.bridge.graph.publish(ALARM, 3)
         assert (await command(mesh, "route", "show", ALARM.text, "--json")).document["owners"] == {
             "a": 1,
             "b": 2,
@@ -31,5 +31,5 @@ async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: Loc
 async def test_a_route_that_is_not_shared_is_listed_with_all_its_nodes(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for node in (a, b):
-            node.graph.publish(ALARM, 1)
+            node.bridge.graph.publish(ALARM, 1)
         assert "a, b (not shared)" in (await command(mesh, "route", "ls")).out

@@ -30,10 +30,10 @@ def test_doctor_warns_of_events_that_wait_too_long(rate_hz: float, warns: bool) 
 async def test_a_route_shows_its_readers_and_a_blocked_loop_is_named(mesh: LocalMesh) -> None:
     load = route("hub", "press", "load", schema=Schema.float())
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
-        await hub.share(load).ready(WAIT_S)
-        await panel.read(load).ready(WAIT_S)
-        hub.graph.publish(load, 80.0)
-        await until(lambda: panel.graph.latest(load) is not None)
+        await hub.bridge.share(load).ready(WAIT_S)
+        await panel.bridge.read(load).ready(WAIT_S)
+        hub.bridge.graph.publish(load, 80.0)
+        await until(lambda: panel.bridge.graph.latest(load) is not None)
         assert "reader panel: " in str(await command(mesh, "route", "show", load.text))
         threading.Event().wait(2.0)  # the fault: an app blocks the loop
         status = await hub.admin.query(REPORT, ReportQuery(), node="panel", timeout=WAIT_S)

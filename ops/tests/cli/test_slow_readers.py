@@ -43,11 +43,11 @@ async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught
     monkeypatch.setattr("meshfold_mesh.protocol.flow_totals.LAG_S_MIN", 0.1)
     monkeypatch.setattr("meshfold_mesh.protocol.findings.BACKLOG_S_MAX", 0.1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(COUNTS).ready(WAIT_S)
+        shared = await edge.bridge.share(COUNTS).ready(WAIT_S)
         for number in range(10):
             await store(edge, shared, [number])
-        stream = hub.graph.stream(COUNTS, capacity=2, overflow="block")
-        reader = await hub.read(COUNTS, since="first").ready(WAIT_S)
+        stream = hub.bridge.graph.stream(COUNTS, capacity=2, overflow="block")
+        reader = await hub.bridge.read(COUNTS, since="first").ready(WAIT_S)
         await until(
             lambda: reader.counters["held"] and parts_of(hub).bridges.readers()[0].flow("hub")[0].lag_s
         )
@@ -64,9 +64,9 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
     ages: list[float] = []
     monkeypatch.setattr("meshfold_mesh.log.client.entry_reader.RECENT_MS", WAIT_S * 1000)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(COUNTS).ready(WAIT_S)
-        await hub.read(COUNTS, since="first").ready(WAIT_S)
-        hub.graph.observe(
+        shared = await edge.bridge.share(COUNTS).ready(WAIT_S)
+        await hub.bridge.read(COUNTS, since="first").ready(WAIT_S)
+        hub.bridge.graph.observe(
             COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].lag_s)
         )
         backdate_frames(monkeypatch)
@@ -90,14 +90,14 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
     monkeypatch.setattr("meshfold_mesh.log.disk.outbox.BACKLOG_MS", 0)
     monkeypatch.setattr("meshfold_mesh.log.client.entry_reader.RECENT_MS", -1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared = await edge.share(COUNTS).ready(WAIT_S)
-        await hub.read(COUNTS, since="first").ready(WAIT_S)
-        hub.graph.observe(
+        shared = await edge.bridge.share(COUNTS).ready(WAIT_S)
+        await hub.bridge.read(COUNTS, since="first").ready(WAIT_S)
+        hub.bridge.graph.observe(
             COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].lag_s)
         )
         backdate_frames(monkeypatch)
         for number in range(3):
-            edge.graph.publish(COUNTS, number)
+            edge.bridge.graph.publish(COUNTS, number)
             await shared.reached("local", WAIT_S)
         line = f"3 batches of {COUNTS.text} are still waiting in the outbox of edge"
         for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text), ("doctor",)):
@@ -114,8 +114,8 @@ async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silen
     on_message = EntryReader._on_message
     monkeypatch.setattr(EntryReader, "_on_message", lambda *args: silent.is_set() or on_message(*args))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await edge.share(COUNTS).ready(WAIT_S)
-        await hub.read(COUNTS, since="first").ready(WAIT_S)
+        await edge.bridge.share(COUNTS).ready(WAIT_S)
+        await hub.bridge.read(COUNTS, since="first").ready(WAIT_S)
         reader = parts_of(hub).bridges.readers()[0]
         silent.set()
         await eventually(lambda: reader.flow("hub")[0].lag_unknown)
@@ -126,10 +126,10 @@ async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silen
 
 async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        stream = hub.graph.stream(LEVEL, capacity=3)
-        await edge.share(LEVEL).ready(WAIT_S)
-        await hub.read(LEVEL).ready(WAIT_S)
-        edge.graph.publish_many(LEVEL, range(10))
+        stream = hub.bridge.graph.stream(LEVEL, capacity=3)
+        await edge.bridge.share(LEVEL).ready(WAIT_S)
+        await hub.bridge.read(LEVEL).ready(WAIT_S)
+        edge.bridge.graph.publish_many(LEVEL, range(10))
         await until(lambda: stream.counters.offered == 10)
         audit = (await command(mesh, "audit", "flow")).out
         assert (
@@ -143,14 +143,14 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
     level = LEVEL.with_options(retention="7d")
     sums = route("line", "out", "sums", schema=Schema.float(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
-        edge.share(level)
+        edge.bridge.share(level)
         pipeline = a.pipeline("sums", failover=True, lease=LEASE_S)(
             lambda graph: graph.pipe(level).window(width="10ns", aggregate=sum_()).into(sums)
         )
         await pipeline.ready(WAIT_S)
         results = collect(edge, sums)
         for time in (1, 25, 2, 45):
-            edge.graph.publish(LEVEL, 1, time=time)
+            edge.bridge.graph.publish(LEVEL, 1, time=time)
         await until(lambda: len(results) == 2)
         audit = (await command(mesh, "audit", "flow")).out
         assert "dropped 1 (late 1) + pending 0  at a local window  in task sums/main" in audit
@@ -160,11 +160,11 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
 
 async def test_the_queue_of_a_stream_is_a_backlog_and_skipped_events_are_not_lost(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        stream = hub.graph.stream(LEVEL)
-        hub.graph.pipe(LEVEL).distinct().into(route("hub", "tank", "changes", schema=Schema.int()))
-        await edge.share(LEVEL).ready(WAIT_S)
-        await hub.read(LEVEL).ready(WAIT_S)
-        edge.graph.publish_many(LEVEL, [1] * 500)
+        stream = hub.bridge.graph.stream(LEVEL)
+        hub.bridge.graph.pipe(LEVEL).distinct().into(route("hub", "tank", "changes", schema=Schema.int()))
+        await edge.bridge.share(LEVEL).ready(WAIT_S)
+        await hub.bridge.read(LEVEL).ready(WAIT_S)
+        edge.bridge.graph.publish_many(LEVEL, [1] * 500)
         await until(lambda: stream.counters.offered == 500)
         assert "500 waiting, 0 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
         assert json.loads((await command(mesh, "top", "--json")).out)["routes"][0]["lag"] == 500

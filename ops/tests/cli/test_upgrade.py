@@ -88,9 +88,9 @@ async def test_the_engine_of_a_running_node_follows_the_level(
     upgrade_all_but(monkeypatch, set())
     edge = await simulated_mesh.start("edge")
     await simulated_mesh.advance("3s")
-    assert format_level_of(edge.graph) == OLD
+    assert format_level_of(edge.bridge.graph) == OLD
     await simulated_mesh.command("upgrade finish --force")
-    await simulated_mesh.until(lambda: format_level_of(edge.graph) == NEW)
+    await simulated_mesh.until(lambda: format_level_of(edge.bridge.graph) == NEW)
 
 
 async def test_a_node_that_a_forced_upgrade_leaves_behind_stops(

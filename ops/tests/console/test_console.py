@@ -48,8 +48,8 @@ async def test_a_console_link_works_once_and_nothing_works_without_it(mesh: Loca
 async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, console(mesh, "operator") as (admin, operator, _):
         for one in (counts, secret):
-            await hub.share(one).ready(WAIT_S)
-            hub.graph.publish(one, 2**60 + 1)
+            await hub.bridge.share(one).ready(WAIT_S)
+            hub.bridge.graph.publish(one, 2**60 + 1)
         async with mesh.node("outsider", granted=False):
             words = f"-m meshfold grant issue outsider {counts.text} --action META_READ --action PAYLOAD_OPEN"
             assert await (await asyncio.create_subprocess_exec(sys.executable, *words.split())).wait() == 0
@@ -68,7 +68,7 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
             revoke = f"api/actions/revoke?of={grant.id}"
             assert (await client.post(revoke)).status_code == 403
             assert (await client.post("api/actions/step-down?of=control")).status_code == 403
-            hub.graph.publish(counts, 2**60 + 1)
+            hub.bridge.graph.publish(counts, 2**60 + 1)
             async with feed(client, "route", counts.text) as values:
                 assert (await values(lambda found: found["latest"]))["latest"][0]["cells"] == [
                     ["value", str(2**60 + 1)]
@@ -81,8 +81,8 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
 async def test_a_page_shows_the_stored_values_of_an_owner_that_is_down(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS)
-            edge.graph.publish_many(COUNTS, range(500), keys=[str(at) for at in range(500)])
+            shared = edge.bridge.share(COUNTS)
+            edge.bridge.graph.publish_many(COUNTS, range(500), keys=[str(at) for at in range(500)])
             await shared.reached("broker", WAIT_S)
         async with console(mesh, "operator") as (client, _, _), feed(client, "route", COUNTS.text) as values:
             first = await values(bool)
@@ -92,8 +92,8 @@ async def test_a_page_shows_the_stored_values_of_an_owner_that_is_down(mesh: Loc
 async def test_a_page_shows_a_frame_as_a_picture(mesh: LocalMesh) -> None:
     frames = route("hub", "camera", "frames", schema=Schema.tensor("uint8", 3))
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
-        await hub.share(frames).ready(WAIT_S)
-        hub.graph.publish(frames, numpy.zeros((120, 160, 3), "uint8"))
+        await hub.bridge.share(frames).ready(WAIT_S)
+        hub.bridge.graph.publish(frames, numpy.zeros((120, 160, 3), "uint8"))
         async with feed(client, "route", frames.text) as values:
             (row,) = (await values(lambda found: found["latest"]))["latest"]
     assert (row["cells"][0][1], row["picture"][:22]) == ("uint8[120, 160, 3]", "data:image/png;base64,")
@@ -101,13 +101,13 @@ async def test_a_page_shows_a_frame_as_a_picture(mesh: LocalMesh) -> None:
 
 async def test_a_route_is_read_only_while_a_page_shows_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, node, _):
-        await hub.share(counts).ready(WAIT_S)
+        await hub.bridge.share(counts).ready(WAIT_S)
 
         async def visit(number: int) -> None:
-            hub.graph.publish(counts, number)
+            hub.bridge.graph.publish(counts, number)
             async with feed(client, "route", counts.text) as values:
                 await values(lambda found: [row["cells"][0][1] for row in found["latest"]] == [str(number)])
-                bridge = node.read(counts)
+                bridge = node.bridge.read(counts)
             await until(lambda: bridge.state == "closed")
 
         await visit(1)
@@ -123,9 +123,9 @@ async def test_what_a_page_shows_is_asked_for_without_the_rest(mesh: LocalMesh) 
         feed(client, "mesh") as mesh_feed,
     ):
         for one in (counts, secret):
-            await hub.share(one).ready(WAIT_S)
-            await panel.read(one).ready(WAIT_S)
-            hub.graph.publish(one, 1)
+            await hub.bridge.share(one).ready(WAIT_S)
+            await panel.bridge.read(one).ready(WAIT_S)
+            hub.bridge.graph.publish(one, 1)
         seen = await mesh_feed(lambda found: len(found.get("flow/panel", {}).get("routes", ())) == 2)
         while "watched/panel" not in seen or seen.get("totals/panel", {}).get("routes") != 2:
             await client.get("api/feeds/watch", params={"of": f"map {counts.text}"})
@@ -155,8 +155,8 @@ def test_totals_count_the_rate_of_a_route_once() -> None:
 
 async def test_why_names_the_route_of_an_event_that_is_no_longer_retained(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
-        first = hub.graph.publish(counts, 0)
-        hub.graph.publish_many(counts, list(range(100)))
+        first = hub.bridge.graph.publish(counts, 0)
+        hub.bridge.graph.publish_many(counts, list(range(100)))
         async with feed(client, "why", first.id) as causes:
             tree = (await causes(lambda found: "trace" in found))["tree"]
         assert (tree["known"], tree["route"]) == (False, counts.text)

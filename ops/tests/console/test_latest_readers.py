@@ -177,8 +177,8 @@ class Readers:
 
 async def store_with_token(node: mf.Node, route: mf.Route[int], value: int, token: int) -> None:
     """Store an event as a former leader does that has not noticed its successor yet."""
-    with node.graph.links.tap(route) as tap:
-        node.graph.publish(route, value, key="fenced")
+    with node.bridge.graph.links.tap(route) as tap:
+        node.bridge.graph.publish(route, value, key="fenced")
         batch = tap.drain()
     assert batch is not None
     parts = parts_of(node)
@@ -198,8 +198,8 @@ async def test_all_readers_have_the_same_latest_values(simulated_mesh: Simulated
         await old.publish(route, 7, key="once", until="broker")
     async with old.election("kiln").lead() as former:
         for route in led:
-            old.share(route, token=former.token)
-            old.read(route)
+            old.bridge.share(route, token=former.token)
+            old.bridge.read(route)
             await old.publish(route, 7, key="once", until="broker")
     running = await Readers.start(mesh, site, "a", unled + led)
     every: list[int] = []
@@ -220,12 +220,12 @@ async def test_all_readers_have_the_same_latest_values(simulated_mesh: Simulated
     # The former leader writes after the new one.
     async with new.election("kiln").lead() as lease:
         for route in led:
-            new.share(route, token=lease.token)
+            new.bridge.share(route, token=lease.token)
             await new.publish(route, 20, key="fenced", until="broker")
             await mesh.advance(1)
             with pytest.raises(Fenced):
                 await old.publish(route, 900, key="fenced")
-            assert values_of(old.graph.latest_by_key(route)) == {"once": 7, "fenced": 20}
+            assert values_of(old.bridge.graph.latest_by_key(route)) == {"once": 7, "fenced": 20}
             await store_with_token(old, route, 900, former.token.number)
             assert values_of(await old.latest(route)) == {"once": 7, "fenced": 20}
 

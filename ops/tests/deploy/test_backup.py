@@ -124,7 +124,7 @@ async def test_a_retirement_is_saved_soon_and_a_shredded_key_leaves_the_backups(
     mesh = simulated_mesh
     edge, _ = await mesh.start("edge", "guest")
     secret = route("edge", "line", "secret", schema=Schema.int(), shreddable=True)
-    await edge.share(secret).ready()
+    await edge.bridge.share(secret).ready()
     await mesh.skip(2 * BACKUP_CHECK_S)
     (first,) = backups_of(mesh)
     await mesh.stop("guest")

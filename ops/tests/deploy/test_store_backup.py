@@ -49,10 +49,10 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
     file = tmp_path / "store.backup"
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await assign_stream(mesh, BLOBS.text)
-        shared = edge.share(COUNTS)
+        shared = edge.bridge.share(COUNTS)
         await store(edge, shared, range(20))
         # More than the server sends without a reply.
-        await store(edge, edge.share(BLOBS), [os.urandom(MIB // 2) for _ in range(20)])
+        await store(edge, edge.bridge.share(BLOBS), [os.urandom(MIB // 2) for _ in range(20)])
         await confirmed(shared)
         assert await store_command(mesh, "backup", str(file)) == 0
         assert await store_command(mesh, "restore", str(file), "--yes") == 2
@@ -72,7 +72,7 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
             assert [len(await hub.history(COUNTS)) for _ in range(8)] == [20] * 8
             assert (await api(hub, "INFO"))["config"]["num_replicas"] == 3
             async with mesh.node("edge") as edge:
-                await store(edge, edge.share(COUNTS), [20])
+                await store(edge, edge.bridge.share(COUNTS), [20])
             past = await hub.history(COUNTS)
             assert (values(past), past.gaps) == (list(range(21)), ())
             assert len(await hub.history(BLOBS)) == 20
@@ -84,7 +84,7 @@ async def test_the_voters_know_of_a_restore_when_the_command_returns(
     file = str(tmp_path / "store.backup")
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            await store(edge, edge.share(COUNTS), range(20))
+            await store(edge, edge.bridge.share(COUNTS), range(20))
         assert await store_command(mesh, "backup", file, "--json") == 0
         saved = json.loads(capsys.readouterr().out)
         restart_server(mesh)
@@ -102,8 +102,8 @@ async def test_a_restore_replaces_only_the_stream_that_was_lost(
     async with mesh.node("hub") as hub:
         await assign_stream(mesh, COUNTS.text)
         async with mesh.node("edge") as edge:
-            await store(edge, edge.share(COUNTS), range(20))
-            await store(edge, blobs := edge.share(BLOBS), [b"before"])
+            await store(edge, edge.bridge.share(COUNTS), range(20))
+            await store(edge, blobs := edge.bridge.share(BLOBS), [b"before"])
             assert await store_command(mesh, "backup", file) == 0
             await store(edge, blobs, [b"after"])
         name = (await hub.admin.query(DURABLE_STORE, NOTHING)).other_streams["fleet"].stream
@@ -133,7 +133,7 @@ async def test_a_restore_repeats_an_upload_that_the_server_has_abandoned(
     file = tmp_path / "store.backup"
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            await store(edge, edge.share(COUNTS), range(20))
+            await store(edge, edge.bridge.share(COUNTS), range(20))
         assert await store_command(mesh, "backup", str(file)) == 0
         restart_server(mesh)
         await has_counts(hub, stored=0, lost=20)

@@ -216,8 +216,8 @@ class Attacker:
                 add("", route.of(owner).addr.tag, is_own=owner == THIEF)
         for node in victims:
             add("", node.id)
-            add("", node.graph.producer)
-            add("", node.graph.incarnation)
+            add("", node.bridge.graph.producer)
+            add("", node.bridge.graph.incarnation)
 
     async def _try(self, name: str, step: Awaitable[object]) -> bool:
         """Return whether a step has succeeded. Its errors are the attacker's own."""

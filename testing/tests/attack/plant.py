@@ -131,9 +131,9 @@ class Plant:
             async for event in node.stream(litres, since="first"):
                 self._note("stream", event)
 
-        node.read(self._level)
-        node.read(PULSE)
-        node.graph.observe(PULSE, lambda event: self._note("live", event))
+        node.bridge.read(self._level)
+        node.bridge.read(PULSE)
+        node.bridge.graph.observe(PULSE, lambda event: self._note("live", event))
         await first_of(stop.wait(), read_stream())
 
     def _is_honest(self, event: mf.Event[int]) -> bool:
@@ -154,7 +154,7 @@ class Plant:
                 for event in await centre.history(route)
                 if self._is_honest(event) and self._window(event) < until_s
             )
-        latest = centre.graph.latest_by_key(self._level).values()
+        latest = centre.bridge.graph.latest_by_key(self._level).values()
         results["latest"] = sorted((event.device, event.value) for event in latest if self._is_honest(event))
         totals = await centre.history(TOTALS)
         final = {self._window(event) for event in totals if not event.provisional}

@@ -382,8 +382,8 @@ class _Run:
                     (
                         bytes.fromhex(node.id),
                         route.addr.tag,
-                        node.graph.incarnation,
-                        node.graph.flow.published(route) + 1,
+                        node.bridge.graph.incarnation,
+                        node.bridge.graph.flow.published(route) + 1,
                     )
                 )
             event = await node.publish(route, float(reading.value), key=reading.key, time=time_ns)

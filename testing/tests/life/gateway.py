@@ -50,7 +50,7 @@ class Gateway:
         self._more = {"local": asyncio.Event(), "broker": asyncio.Event()}
 
     async def run(self, stop: asyncio.Event) -> None:
-        bridge = self._node.share(
+        bridge = self._node.bridge.share(
             self._route.with_options(
                 retention=self._release.retention,
                 retention_bytes=RETENTION_BYTES,
@@ -60,8 +60,8 @@ class Gateway:
         parts = self._world.layout.parts if self._name == FIRST_GATEWAY else ()
         readings = self._durable(self._route)
         if CONTROL in parts:
-            self._node.graph.writes.bind(SETPOINT).device(self._apply)
-            self._node.share(SETPOINT.request, fence=Fence(self._folder / "fence", election=CONTROL))
+            self._node.bridge.graph.writes.bind(SETPOINT).device(self._apply)
+            self._node.bridge.share(SETPOINT.request, fence=Fence(self._folder / "fence", election=CONTROL))
         if PIPELINE in parts:
             totals = self._node.pipe(readings).scan(add_up, Totals({}), with_result=True)
             totals.map(self._world.checking(PIPELINE)).into(
@@ -103,7 +103,7 @@ class Gateway:
         world.history.readings[number] = reading
         photo = world.random.randbytes(photo_bytes // 2).hex()
         record = reading_of(self._release.schema, number, reading.kiln, reading.grams, photo)
-        event = self._node.graph.publish(self._route, record, key=reading.kiln)
+        event = self._node.bridge.graph.publish(self._route, record, key=reading.kiln)
         world.numbers[event.id] = number
         if SUMMARIES in world.history.windows:
             world.history.windows[SUMMARIES].events.append((ALL, event.time))

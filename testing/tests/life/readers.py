@@ -63,8 +63,8 @@ async def visitor(world: World, node: Node, stop: asyncio.Event) -> None:
         world.history.reads.append(Read(world.now(), node.name, event.value.number))
 
     readings = READINGS[world.releases[node.name].schema]
-    node.graph.observe(readings, look)
-    node.read(readings, since="last")
+    node.bridge.graph.observe(readings, look)
+    node.bridge.read(readings, since="last")
     await stop.wait()
 
 
@@ -121,13 +121,15 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
 
 
 async def _publish_limits(world: World, node: Node) -> None:
-    bridge: Publisher = node.share(LIMITS.with_options(retention="forever", retention_bytes=RETENTION_BYTES))
+    bridge: Publisher = node.bridge.share(
+        LIMITS.with_options(retention="forever", retention_bytes=RETENTION_BYTES)
+    )
     limits = world.history.limits
     while True:
         if len(limits) < world.limits:
             limit = Limit(world.now(), 100 * (len(limits) + 1))
             limits.append(limit)
-            node.graph.publish(LIMITS, records.Limit(limit.grams))
+            node.bridge.graph.publish(LIMITS, records.Limit(limit.grams))
             with contextlib.suppress(MeshfoldError):
                 await bridge.reached("broker")
                 limit.durable_at = world.now()

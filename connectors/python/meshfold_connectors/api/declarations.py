@@ -60,7 +60,7 @@ class DeclarationCache:
     def __init__(self, node: Node, scope: Scope, own: Iterable[Route[Any]]) -> None:
         self._node = node
         self._scope = scope
-        self._problems = node.graph.problems.part("the HTTP API")
+        self._problems = node.bridge.graph.problems.part("the HTTP API")
         scope.defer(self._problems.close)
         self.own = {route.address: route for route in own if not route.placeholders}
         self._entries: dict[str, _Entry] = {}
@@ -174,7 +174,7 @@ class DeclarationCache:
         """A route without a history passes through the node's graph, which cannot change its schema."""
         if route.addr.plane != "read" or route.has_history:
             return route
-        known = next((known for known in self._node.graph.routes() if known.addr == route.addr), route)
+        known = next((known for known in self._node.bridge.graph.routes() if known.addr == route.addr), route)
         if known.secrecy != route.secrecy:
             raise WiringError(
                 f"{route.text} is declared with the secrecy {route.secrecy}, but this node already uses it"

@@ -102,7 +102,7 @@ class HttpApi:
             and get their latest values, even while it is offline
         :raises ConfigError: if the address, the TLS files or the folder of pages cannot be used
         """
-        async with Scope("http api", node.graph.problems) as scope:
+        async with Scope("http api", node.bridge.graph.problems) as scope:
             access = Access(node, self._public, self._token_grace_ms)
             cache = DeclarationCache(node, scope, routes)
             services = Services(node, access, cache, QueuePool(node, access, scope), asyncio.Event())
@@ -130,7 +130,7 @@ class HttpApi:
         )
         # Accepted connections inherit it. Otherwise a body would wait for the acknowledgement of its headers.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        guard = ConnectionGuard(TIMEOUT_S, services.node.graph.problems)
+        guard = ConnectionGuard(TIMEOUT_S, services.node.bridge.graph.problems)
         serve_asgi(scope, app, listener, guard, grace_s=GRACE_S, **options)
         host = f"[{self._host}]" if is_ipv6 else self._host
         return f"{'http' if self._tls is None else 'https'}://{host}:{listener.getsockname()[1]}"

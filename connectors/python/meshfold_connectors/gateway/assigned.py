@@ -196,7 +196,7 @@ class AssignedGateway(GatewayLifecycle):
     ) -> None:
         revisions = node.admin.revisions
         while self._fallback is None and not stop.is_set():
-            await self._accept(node.graph.problems)
+            await self._accept(node.bridge.graph.problems)
             revisions.running = self._running
             self._report(node)
             if self._state() != self._reported:
@@ -260,7 +260,7 @@ class AssignedGateway(GatewayLifecycle):
             self._fail(revision, error)
 
     def _report(self, node: Node) -> None:
-        problems = node.graph.problems
+        problems = node.bridge.graph.problems
         newest = self._newest
         now_s = asyncio.get_running_loop().time()
         self.refusal = newest.error if newest else None

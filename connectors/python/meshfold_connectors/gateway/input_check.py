@@ -36,6 +36,6 @@ async def check_inputs(node: Node, inputs: Callable[[], list[Route[Any]]]) -> No
         if missing:
             text = f"the gateway reads {', '.join(missing)}, which no node has stored events on"
             fix = "compare the address with `meshfold route ls`, or start the producer"
-            node.graph.problems.report(_SUBJECT, text, fix=fix, severity="warning")
+            node.bridge.graph.problems.report(_SUBJECT, text, fix=fix, severity="warning")
         else:
-            node.graph.problems.clear(_SUBJECT)
+            node.bridge.graph.problems.clear(_SUBJECT)

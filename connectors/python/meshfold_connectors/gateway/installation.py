@@ -63,7 +63,7 @@ class Installation:
             self._api_identity = identity
             await self._api.close()
             if plan is not None and plan.api is not None:
-                self._api = Scope("gateway", self._node.graph.problems)
+                self._api = Scope("gateway", self._node.bridge.graph.problems)
                 serve = partial(_serve, self._node, plan, partial(self._api.clear, "api"))
                 # A port that is in use must not stop the sources.
                 self._api.retrying("api", serve, Backoff(0.25, 30.0), problem="the HTTP API has not started")
@@ -73,7 +73,7 @@ class Installation:
 
         Raises if the node may not, or the voters reject a schema.
         """
-        shares = [self._node.share(route) for route in plan.written.values()]
+        shares = [self._node.bridge.share(route) for route in plan.written.values()]
         with contextlib.suppress(TransportTimeout):
             await all_of(share.ready(READY_S) for share in shares)
 

@@ -139,7 +139,7 @@ class Gateway(GatewayLifecycle):
 
     async def _follow(self, node: Node, installation: Installation, stop: asyncio.Event) -> None:
         assert self._saved is not None
-        problems = node.graph.problems
+        problems = node.bridge.graph.problems
         last = self._seen()
         saved = None
         while self._fallback is None:

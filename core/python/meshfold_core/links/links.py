@@ -137,7 +137,7 @@ class Links:
     ) -> Operator:
         """Forward `source` to `sink` over a link inside this process.
 
-        To reach other machines, use `Node.share`.
+        To reach other machines, use `node.bridge.share`.
 
         Each forwarded event is a new event with the source event as its parent,
         and has the taints of the link.

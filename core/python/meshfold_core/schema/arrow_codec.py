@@ -20,7 +20,7 @@ try:
 except ImportError:
     raise missing("pyarrow", "an arrow schema") from None
 
-__all__ = ("ArrowCodec", "from_shape", "scalar_rows", "struct_rows")
+__all__ = ("ArrowCodec", "from_shape", "record_batches", "scalar_rows", "struct_rows")
 
 FIELDS_MAX = 4096
 #: Arrow types that hold the same values. The first is the one that is encoded.
@@ -97,7 +97,7 @@ class ArrowCodec:
             return None
         if not hasattr(values, "__arrow_c_stream__") and not hasattr(values, "__arrow_c_array__"):
             return None
-        return _joined([self.encode(batch) for batch in _batches(values)])
+        return _joined([self.encode(batch) for batch in record_batches(values)])
 
     def plain(self, value: Any) -> Any:
         """Return a list of rows. A date or a time outside Python's range stays an integer."""
@@ -137,7 +137,8 @@ def from_shape(shape: dict[str, Any]) -> ArrowCodec:
     return ArrowCodec(pa.schema([field_of(row) for row in shape["fields"]]))
 
 
-def _batches(value: Any) -> list[Any]:
+def record_batches(value: Any) -> list[Any]:
+    """Return the batches of an Arrow table, stream or array."""
     if isinstance(value, pa.RecordBatch):
         return [value]
     if hasattr(value, "__arrow_c_stream__"):
@@ -148,7 +149,7 @@ def _batches(value: Any) -> list[Any]:
 
 
 def _one_batch(value: Any) -> Any:
-    batches = _batches(value)
+    batches = record_batches(value)
     if len(batches) > 1:
         batches = pa.Table.from_batches(batches).combine_chunks().to_batches()
     if len(batches) > 1:

@@ -360,7 +360,8 @@ def install(graph: Kernel, binding: WriteBinding[I, O]) -> Shadow[I, O]:
     """Install a binding. A retained request that was not processed yet is processed once.
 
     :raises WiringError: if the request route is already bound
-    :raises MeshfoldError: the errors of `Node.share`, if the graph's node already shares the request route
+    :raises MeshfoldError: the errors of `node.bridge.share`, if the graph's node already shares the request
+        route
     """
     for info in operators(graph):
         if any(stage.kind == "shadow" for stage in info.stages) and info.sink == binding.effective:

@@ -54,8 +54,8 @@ class Writes:
 
         :raises WiringError: if the request route is already bound, or it would create a cycle without a
             mailbox or epoch step
-        :raises MeshfoldError: the errors of `Node.share` for the route `state`, if this is the graph of a
-            node that already shares the request route
+        :raises MeshfoldError: the errors of `node.bridge.share` for the route `state`, if this is the graph
+            of a node that already shares the request route
         """
         shadow = install(self._graph, binding)
         self._state.shadows[binding.request] = shadow

@@ -34,7 +34,7 @@ CONNECTORS_MAX: Final = 1024
 class ConnectorRegistry:
     """The connectors of a node. They stop when the scope closes.
 
-    :param share: `Node.share`
+    :param share: `node.bridge.share`
     :param write_servers: the servers of the request routes that the node shares, by address
     :param election: `Node.election`
     """

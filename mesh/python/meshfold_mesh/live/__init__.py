@@ -3,8 +3,8 @@
 A bridge is the visible part of a graph through which a route is sent to the mesh or received from it.
 """
 
-from meshfold_mesh.live.base import Bridge, Publisher
+from meshfold_mesh.live.base import Bridge, Publisher, Subscriber
 from meshfold_mesh.live.incoming import IncomingBridge
 from meshfold_mesh.live.outgoing import OutgoingBridge
 
-__all__ = ("Bridge", "IncomingBridge", "OutgoingBridge", "Publisher")
+__all__ = ("Bridge", "IncomingBridge", "OutgoingBridge", "Publisher", "Subscriber")

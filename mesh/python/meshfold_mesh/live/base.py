@@ -1,4 +1,4 @@
-"""The public classes `Bridge` and `Publisher`, which are the base classes of all bridges."""
+"""The public classes `Bridge`, `Publisher` and `Subscriber`, which are the base classes of all bridges."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshfold_mesh.base.forks import check_process
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import Supervised
 
-__all__ = ("Bridge", "Level", "Publisher")
+__all__ = ("Bridge", "Level", "Publisher", "Subscriber")
 
 T = TypeVar("T")
 Level = Literal["local", "broker", "processed", "replicated"]
@@ -25,7 +25,7 @@ LEVELS = get_args(Level)
 class Bridge(Supervised, ABC):
     """A handle for a route that flows between the local graph and the mesh.
 
-    `Node.read` returns a `Bridge`, and `Node.share` returns its subclass `Publisher`.
+    It is the base class of `Publisher` and `Subscriber`. `Node.source` also returns one.
 
     On a live route, delivery is at most once, and the events from one run of a producer arrive in order. The
     reader counts every lost event as `dropped(link_loss)`. A durable route stores its events.
@@ -73,8 +73,12 @@ class Bridge(Supervised, ABC):
         return self._reply(self._scope.close())
 
 
+class Subscriber(Bridge):
+    """The bridge that publishes a route of the mesh in the local graph. `node.bridge.read` returns one."""
+
+
 class Publisher(Bridge):
-    """The bridge that forwards a route of the local graph to the mesh. `Node.share` returns one."""
+    """The bridge that forwards a route of the local graph to the mesh. `node.bridge.share` returns one."""
 
     def reached(self, level: Level, timeout: Duration | None = 30.0) -> Reply[None]:
         """Wait until all events published on this durable route before the call have reached a level.

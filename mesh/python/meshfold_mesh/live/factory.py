@@ -1,4 +1,4 @@
-"""`BridgeFactory`: creates the bridges of `Node.share` and `Node.read`."""
+"""`BridgeFactory`: creates the bridges of `node.bridge.share` and `node.bridge.read`."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class BridgeFactory:
         on_demand: bool = False,
         stored: bool = False,
     ) -> OutgoingBridge:
-        """Share a route, or return its open bridge. See `Node.share`.
+        """Share a route, or return its open bridge. See `node.bridge.share`.
 
         :param on_demand: whether a new bridge sends nothing before a live reader is known
         :param stored: whether the route is durable, in which case its writer declares it

@@ -21,7 +21,7 @@ from meshfold_core.model.registry import FrameKind, Taint
 from meshfold_core.model.route import Route
 from meshfold_core.ports.transport import Message, Subscribed
 from meshfold_mesh.live.accounts import LiveAccounts, MissingKeys
-from meshfold_mesh.live.base import Bridge
+from meshfold_mesh.live.base import Subscriber
 from meshfold_mesh.live.catch_up import CatchUp, Producer
 from meshfold_mesh.live.credit_sender import CreditSender
 from meshfold_mesh.live.frame_verifier import FrameVerifier
@@ -50,7 +50,7 @@ QUIET_BEATS: Final = 8
 RECOUNT_S: Final = 1.0
 
 
-class IncomingBridge(Bridge):
+class IncomingBridge(Subscriber):
     """Reads a route of another node into this graph.
 
     `form` is `d` for whole events, `m` for metadata only.

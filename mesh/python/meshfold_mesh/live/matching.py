@@ -23,7 +23,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.ports.transport import Message, Subscribed
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.live.audience import Announcer
-from meshfold_mesh.live.base import Bridge
+from meshfold_mesh.live.base import Subscriber
 from meshfold_mesh.live.incoming import IncomingBridge
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.policy_sync import PolicySync
@@ -105,7 +105,7 @@ class _EarlyFrames:
         return [message for at_ms, message in frames if self._clock.mono_ms() - at_ms <= EARLY_MS_MAX]
 
 
-class MatchingBridge(Bridge):
+class MatchingBridge(Subscriber):
     """Reads all matching routes, including those that appear later.
 
     It is ready once the voters know about it, whether or not a producer exists.

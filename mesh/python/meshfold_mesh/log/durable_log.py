@@ -166,7 +166,7 @@ class DurableLog:
         self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
         self.groups = ProducerGroups(trust.book, voters)
         self.supersessions = KnownSupersessions()
-        #: the addresses of the routes on which this run uses `Node.append`
+        #: the addresses of the routes on which this run uses `node.bridge.append`
         self.appended: set[str] = set()
         #: The last entries that `append` has stored.
         self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)

@@ -66,7 +66,7 @@ class StoredPayloads:
         self._log = log
 
     async def store(self, event: Event[Any], options: ShareOptions, timeout_s: float) -> None:
-        """Store a payload of this node. See `Node.store_payload`."""
+        """Store a payload of this node. See `node.bridge.store_payload`."""
         route = event.route
         reference = PayloadLocation.of(event).reference
         fetch = self._source(event)

@@ -24,7 +24,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import iterate_in
 from meshfold_mesh.base.shutdown import listed
-from meshfold_mesh.live import Bridge, Publisher
+from meshfold_mesh.live import Bridge, Publisher, Subscriber
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.log.disk.committer import Committer
@@ -128,7 +128,7 @@ class DurableRoutes:
         express: bool,
         fence: Fence | None,
     ) -> Publisher:
-        """Share a route, or return its open bridge. See `Node.share`."""
+        """Share a route, or return its open bridge. See `node.bridge.share`."""
         known = self._shares.get(route.address)
         if known is not None and known.state != "closed":
             if known.options != options or known.route.local != route.local:
@@ -238,8 +238,8 @@ class DurableRoutes:
         bridge.start()
         return bridge
 
-    def read(self, route: Route[Any], options: ReadOptions) -> Bridge:
-        """Read a route from the store, or return its open bridge. See `Node.read`."""
+    def read(self, route: Route[Any], options: ReadOptions) -> Subscriber:
+        """Read a route from the store, or return its open bridge. See `node.bridge.read`."""
         me = self._me
         key = route.address
         known = self._reads.get(key)
@@ -377,7 +377,7 @@ class DurableRoutes:
             )
 
     async def store_payload(self, event: Event[Any], timeout_s: float) -> None:
-        """See `Node.store_payload`."""
+        """See `node.bridge.store_payload`."""
         shared = self._shares.get(event.route.address)
         if (
             shared is None

@@ -1,4 +1,4 @@
-"""Implements `Node.append`: atomic batches, and idempotent producers.
+"""Implements `node.bridge.append`: atomic batches, and idempotent producers.
 
 The name of a producer determines the `ProducerId` of its events, and the caller supplies their sequence
 numbers. A retry therefore has the same event ids, also after a restart, and readers drop it like any other
@@ -53,7 +53,7 @@ RETRY_S: Final = 10.0
 
 
 def check_append(route: Route[Any], count: int, producer: str | None, sequence: int | None) -> None:
-    """Validate the arguments of `Node.append`."""
+    """Validate the arguments of `node.bridge.append`."""
     if not route.has_history or route.placeholders or route.local:
         fix = 'use a route with retention="7d", without placeholders and without local=True, or use `publish`'
         raise WiringError(f"events cannot be appended to {route.text}", fix=fix, item=route.text)
@@ -147,7 +147,7 @@ class Appender:
         timeout_s: float,
         token: AppendingToken | None = None,
     ) -> list[Event[T]]:
-        """See `Node.append`."""
+        """See `node.bridge.append`."""
         self._durable.log.require_ownership(route)
         self._durable.log.secrecy.require(route)
         try:
@@ -226,6 +226,7 @@ class Appender:
                 await self._outputs.pop(route.address).scope.close()
             scope = self._scope.child(route.text)
             try:
+                # The name is part of that of the outbox on disk, so it must not change.
                 outputs = Outputs(self._graph, self._durable, scope, "Node.append", [route], send_early=True)
                 await outputs.open()
             except BaseException:

@@ -36,7 +36,7 @@ ROUND_MAX: Final = 16
 UNDECLARED_S: Final = 45.0
 _LOCAL_FIX: Final = (
     "compare its name with `meshfold route ls`, use at_site for a route of another site,"
-    " or have its producer call node.share"
+    " or have its producer call node.bridge.share"
 )
 _SITE_FIX: Final = (
     "compare the site with `meshfold link ls`, and check that the route is durable and in `sends` there;"

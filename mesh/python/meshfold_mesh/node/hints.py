@@ -131,7 +131,7 @@ class Hints:
                     self._warn(
                         f"another node shares {route.text}, and an observer or operator on this node is"
                         " waiting for it, but this node does not read it; use node.on,"
-                        " node.stream or node.pipe, or call node.read"
+                        " node.stream or node.pipe, or call node.bridge.read"
                     )
 
     def _unread(self) -> list[Route[Any]]:
@@ -168,9 +168,7 @@ class Hints:
         names = [_name(Address.parse(address)) for address in similar]
         nearest = difflib.get_close_matches(_name(route.addr), names, n=1, cutoff=LIKENESS_MIN)
         guess = (
-            f"did you mean {nearest[0]}?"
-            if nearest
-            else "start its producer, which must call node.publish or node.share"
+            f"did you mean {nearest[0]}?" if nearest else "start its producer, which must call node.publish"
         )
         hint = f"no node shares {route.text}; {guess}"
         if nearest:

@@ -23,7 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
 
-from meshfold_consensus import LEASE_S, Fence, Token
+from meshfold_consensus import LEASE_S, Token
 from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import (
     Duration,
@@ -35,13 +35,12 @@ from meshfold_core.durations import (
     to_seconds,
 )
 from meshfold_core.errors import WiringError
-from meshfold_core.graph import Graph
+from meshfold_core.guesses import explain_guesses
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.keys import FullKey
-from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.position import Position, parse_position
 from meshfold_core.model.route import Route, check_route
 from meshfold_core.operators.ends import ConsumerArguments
@@ -49,7 +48,7 @@ from meshfold_core.operators.pipeline import Pipeline
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.delivery.current_inputs import inherited
-from meshfold_mesh.live.base import Bridge, Level, Publisher
+from meshfold_mesh.live.base import Bridge, Level
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
@@ -62,6 +61,7 @@ from meshfold_mesh.node.history import (
     selection_of,
 )
 from meshfold_mesh.node.lifecycle import NodeLifecycle
+from meshfold_mesh.node.node_bridge import NodeBridge
 from meshfold_mesh.node.node_consumers import NodeConsumers
 from meshfold_mesh.node.node_routes import NodeRoutes
 from meshfold_mesh.node.processing.handler import (
@@ -83,6 +83,8 @@ from meshfold_mesh.telemetry.app_spans import active_traceparent
 from meshfold_security.join import of_fleet
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from meshfold_core.flow.mailbox import DeliveryMode, OrderingPolicy
     from meshfold_core.history.history import History
     from meshfold_core.ports.connectors import Sink, Source
@@ -99,7 +101,6 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.node_tokens import NodeTokens
     from meshfold_mesh.node.replica_consumers import CompanionNode
     from meshfold_mesh.node.session import Session
-    from meshfold_mesh.node.tokens.principal import TokenPrincipal
 
 __all__ = ("Node",)
 
@@ -108,18 +109,35 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 
 
+@explain_guesses(
+    {
+        "graph": "use `node.bridge.graph`",
+        "share": "use `publish` or `publish_many`, or `node.bridge.share` for a route of the local graph",
+        "read": "use `on`, `stream`, `latest` or `history`, or `node.bridge.read` to feed the local graph",
+        "append": "use `publish_many`, or `node.bridge.append` for an atomic and idempotent batch",
+        "store_payload": "use `node.bridge.store_payload`",
+        **dict.fromkeys(("send", "produce", "write", "emit", "apublish"), "use `publish`"),
+        **dict.fromkeys(("publish_batch", "send_batch", "feed"), "use `publish_many`"),
+        **dict.fromkeys(("subscribe", "subscriber", "consume", "poll", "observe"), "use `on` or `stream`"),
+        **dict.fromkeys(("dataframe", "from_source"), "use `pipe` for a pipeline, or `history` for a table"),
+        **dict.fromkeys(("topic", "route"), "declare a route with `meshfold.route`"),
+        **dict.fromkeys(("connect", "start", "close", "stop"), "use `async with node:`, or `node.run()`"),
+        "flush": 'pass until="broker" to `publish` or `publish_many`',
+    }
+)
 class Node:
-    """A process's membership in a mesh: a local graph, and the bridges that connect it to other nodes.
+    """A process's membership in a mesh.
 
     Create a node with `Node.open`, and connect it by entering it. With `async with`, the node runs in the
     current event loop. With a plain `with`, it runs its own event loop in a background thread, and you wait
     for results with `.result()`. `run` and `lifespan` also enter the node. A node can be entered only once.
 
-    Most programs need only `publish`, `on`, `stream`, `pipe`, `serve` and `call`. The lower-level `share` and
-    `read` connect a route of the local graph to the mesh explicitly. Lineage and health are available through
-    `diagnostics`, and administrative requests through `admin`.
+    A node writes with `publish` and `publish_many`, and reads with `on`, `stream`, `latest` and `history`.
+    `pipe` derives events from events, and `serve` and `call` make remote calls. Lineage and health are
+    available through `diagnostics`, administrative requests through `admin`, and the local graph through
+    `bridge`.
 
-    You can declare handlers, pipelines, bridges and other consumers before the node is entered, for example
+    You can declare handlers, pipelines and other consumers before the node is entered, for example
     with decorators at module level. Entering the node starts them in order, and raises their errors.
 
     A node that has joined the mesh before and is not a voter can start offline. Entering it waits up to four
@@ -170,6 +188,7 @@ class Node:
         )
         self._routes = NodeRoutes(self._lifecycle)
         self._consumers = NodeConsumers(self._lifecycle, self._routes)
+        self._bridge = NodeBridge(self._lifecycle, self._routes)
 
     # Opening and running
 
@@ -303,17 +322,12 @@ class Node:
     @property
     def id(self) -> str:
         """The 8-byte identifier of the node, in hexadecimal. It is stable across restarts."""
-        return self.graph.producer.hex()
+        return self._lifecycle.graph.producer.hex()
 
     @property
     def incarnation(self) -> str:
         """The identifier of this run of the node, in hexadecimal. It changes with every start."""
-        return self.graph.incarnation.hex()
-
-    @property
-    def graph(self) -> Graph:
-        """The local graph. You can use it whether or not the node is connected."""
-        return self._lifecycle.graph
+        return self._lifecycle.graph.incarnation.hex()
 
     # Publishing
 
@@ -350,129 +364,43 @@ class Node:
         :raises EncodeError: if the value does not match the schema. Nothing is published
         :raises WiringError: if the node is not connected, or if `until` is passed for a live route. Nothing
             is published
-        :raises MeshfoldError: the same errors as `share` and `Publisher.reached`
+        :raises MeshfoldError: the same errors as `NodeBridge.share` and `Publisher.reached`
         """
         return self._routes.publish(r, value, until, timeout, envelope)
 
-    def append(
+    def publish_many(
         self,
         r: Route[T],
-        records: Iterable[tuple[T, Envelope]],
+        values: Iterable[T] | Any,
         *,
-        producer: str | None = None,
-        sequence: int | None = None,
-        principal: TokenPrincipal | None = None,
+        times: Iterable[Instant] | Any | None = None,
+        keys: Iterable[str | UUID | None] | Any | None = None,
+        until: Level | None = None,
         timeout: Duration = "30s",
-    ) -> Reply[list[Event[T]]]:
-        """Store a batch atomically on a route with `retention`, and return its events when the broker has it:
-        `await node.append(orders, [(order, {"key": order.id})], producer=run_id, sequence=1)`.
+    ) -> Reply[int]:
+        """Publish any number of values in order, and return their count:
+        `await node.publish_many(fares, table["fare"], times=table["time"])`.
 
-        With `producer` and `sequence`, the call is idempotent, like Kafka's idempotent producer. You can
-        retry the same batch on this node, also after a restart. The retry has the same event ids, and every
-        reader drops it as a duplicate. The same `producer` on another node is another producer.
+        The events are stored, and inherit from the input of a handler, as those of `publish` do. The call is
+        much faster than a loop. It is not atomic: a crash can leave only the first values published. If it
+        fails after the values were checked, a note on the error says how many it has published.
 
-        Unlike `publish`, it bypasses the local graph. The events reach only readers of the store. They get
-        parents, taints, labels and a correlation id as in `publish`. An empty batch only declares the route.
+        More than 16,384 values are published in parts. Each part waits until the previous one is on disk, or
+        on a live route until that was sent. Later calls can overtake such a batch, so await it first.
 
-        If any event has a `time`, each device in the batch is an origin of its `producer`, or else of its
-        `principal` or of this node, and windows wait for it. Otherwise it holds no result back.
-
-        :param records: up to 4,096 pairs of a value and its options, which are those of `Graph.publish`
-        :param producer: an id that this node uses for no other events on this route, such as a new UUID
-        :param sequence: the number of the first event. A producer numbers its events consecutively from 1,
-            and readers count skipped numbers as lost
-        :param principal: the client for which a server appends, after it has checked its permission. The
-            producer then belongs to that token, and a retry can go to any node that has the route from the
-            same roles
-        :param timeout: how long to wait for the broker
-        :raises EncodeError, TooLarge: if a value does not match the schema, or the batch is too large.
-            Nothing is stored
-        :raises Fenced: if the producer has used these sequence numbers for other events, or for events that
-            have expired. Nothing is stored
-        :raises QueueFull: if the outbox is full. Nothing is stored
-        :raises TransportTimeout, StoreUnavailable: if the broker does not respond, or is full. The batch may
-            still be stored. The first batch of a `producer` in this process also needs a voter
-        :raises WiringError: if the route has no `retention`, or an argument is invalid
-        :raises MeshfoldError: the same errors as `share` and, for a retry, as `history`
+        :param values: an iterable, a NumPy or Arrow array, or a column of pandas or Polars. An iterator is
+            read to its end first. Do not change the values until the call completes
+        :param times: the event time of each value: a `datetime` or a pandas timestamp with a time zone, or
+            nanoseconds since the Unix epoch. Defaults to the current time
+        :param keys: the key of each value
+        :param until: the acknowledgement level to wait for, as for `publish`
+        :param timeout: how long to wait for each part, and for the acknowledgement
+        :raises EncodeError: if a value does not match the schema. Nothing is published
+        :raises WiringError: if a time or a key is invalid, or their number is not that of the values. Nothing
+            is published
+        :raises MeshfoldError: the same errors as `publish`
         """
-        return self._routes.append(check_route(r), list(records), producer, sequence, principal, timeout)
-
-    def share(
-        self,
-        r: Route[Any],
-        *,
-        express: bool = False,
-        fence: Fence | None = None,
-        flow: FlowPolicy | None = None,
-        grace: Duration | None = None,
-        outbox_bytes: int | None = None,
-        token: Token | None = None,
-    ) -> Publisher:
-        """Forward all future events on a route of the local graph to the mesh, and return its `Publisher`.
-
-        Use `share` instead of `publish` to set the options below, or if operators in the local graph produce
-        the events. Sharing a request route also makes this node accept write requests for it. If the graph
-        has its binding, the node also shares `WriteBinding.state`, and publishes the device's state there.
-
-        The events of a durable route are stored in order, first on this node's disk and then at the broker.
-        See `Publisher.reached`. The route declares whether its events are stored, and for how long. If this
-        node declares the route as live but the mesh stores it, `meshfold status` reports a problem.
-
-        :param express: send each event immediately. By default, events that follow a frame within 1 ms are
-            batched
-        :param fence: for a request route, accept writes only with the fencing token of the current leader
-        :param flow: the backpressure policy towards slow remote consumers that use `block`. With `propagate`
-            (the default), up to 65,536 events are buffered on this node. After that the overflow policy
-            applies: `drop_oldest` (the default) drops and counts events, `block` makes `publish` wait, and
-            `reject` makes it raise. With `isolate`, events are sent without waiting for consumers. With
-            `block`, publish with `apublish` or from another thread, because the node's event loop does the
-            sending. On a durable route, up to 262,144 events are buffered for the outbox, and then `reject`
-            (the default) or `block` applies
-        :param grace: how long to keep sending without contact with a voter, if that should be shorter than
-            the grace period of the mesh. The minimum is 15 seconds. A consumer whose access is revoked in the
-            meantime can keep reading for that long. Afterwards, events are buffered on this node
-        :param outbox_bytes: for a route with `retention`, the size of its outbox on this node's disk.
-            Defaults to 256 MiB
-        :param token: for a route with `latest=True`, the fencing token of this node's leadership. Values with
-            a lower token are then ignored, and `publish` raises `Fenced` once this node has seen a higher one
-        :raises ConfigError: if `grace` is too short or too long
-        :raises GrantDenied: if this node has no grant with OWN on the route
-        :raises SchemaMismatch: if the route was shared before with an incompatible schema of the same
-            version. For a durable route the voters detect this, so `ready` raises the error
-        :raises WiringError: if an option does not apply to the route, a fence is passed for a route that
-            accepts no requests, the flow policy is not supported across nodes, or this node already shares
-            16,384 routes
-        """
-        return self._routes.share(
-            r,
-            express=express,
-            fence=fence,
-            flow=flow,
-            grace=grace,
-            outbox_bytes=outbox_bytes,
-            token=token,
-        )
-
-    def store_payload(self, event: Event[Any], timeout: Duration = 30.0) -> Reply[None]:
-        """Upload the file of an event to the broker,
-        so that consumers can open it while this node is offline.
-
-        The file is encrypted. When the call completes, the broker has stored the event and all chunks of the
-        file. The chunks count towards the route's `retention_bytes`, and expire with its events. They are not
-        kept in the outbox, so if the broker loses them, consumers depend on this node until you call this
-        method again.
-
-        :param event: an event from `graph.payloads.publish_file` or `forward`, on a shared route with
-            `retention`
-        :param timeout: how long the upload may make no progress
-        :raises WiringError: for any other event
-        :raises TooLarge: if the file is larger than half of `retention_bytes`
-        :raises PayloadGone, PayloadDamaged: if the file was deleted or modified
-        :raises StoreDamaged: if the broker lost its stream during the upload. Call this method again
-        :raises MeshfoldError: the same errors as `Publisher.reached`
-        """
-        timeout = to_seconds(timeout, "timeout")
-        return self._reply(self._running().store.routes.store_payload(event, timeout))
+        return self._routes.publish_many(r, values, times, keys, until, timeout)
 
     # Consuming
 
@@ -896,36 +824,6 @@ class Node:
         )
         return self._consumers.queue(options, settings, host=host)
 
-    def read(
-        self,
-        r: Route[Any],
-        *,
-        since: Position | None = None,
-        latest: bool = False,
-    ) -> Bridge:
-        """Subscribe to a route of another node, and publish its events in the local graph.
-
-        With the permission PAYLOAD_OPEN this node receives whole events, and otherwise only their metadata. A
-        live route is delivered at most once, and a durable route is read from the broker's store. If this
-        node and the producer disagree on whether the route is durable, `meshfold status` reports a problem.
-
-        The bridge does not commit an offset, so every run starts at `since`. To resume after a restart, use
-        `on` or `pipe` instead.
-
-        Stored events are delivered as fast as the graph grants credit, so attach your observers before you
-        call this method. The node can read the events that were stored since it received its permission.
-        Reading older events requires `reads_since` in the rules.
-
-        :param since: for a route with `retention`, where to start: a position as for `stream`. Defaults to
-            `"first"`
-        :param latest: deliver the values of `Node.latest`, and then the events that replace them. This works
-            on any durable route. Without `since`, it is implied if the route has `latest=True`
-        :raises GrantDenied: if this node has no grant with META_READ on the route
-        :raises WiringError: if an option does not apply to the route, this node already reads the route with
-            different options, or it already reads 16,384 live routes
-        """
-        return self._routes.read(r, since=since, latest=latest)
-
     # Calls and write requests
 
     def serve(
@@ -1341,6 +1239,11 @@ class Node:
         from meshfold_mesh.node.node_tokens import NodeTokens
 
         return NodeTokens(self._lifecycle)
+
+    @property
+    def bridge(self) -> NodeBridge:
+        """The local graph of this node, and the methods that connect its routes to the mesh explicitly."""
+        return self._bridge
 
     # Internals
 

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncGenerator
@@ -24,16 +25,19 @@ from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.position import ParsedPosition, Position, parse_position
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, check_route
+from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import Reply, SharedWait, is_running_loop, iterate_in
 from meshfold_mesh.delivery.current_inputs import with_current_inputs
-from meshfold_mesh.live.base import LEVELS, Bridge, Level, Publisher
+from meshfold_mesh.live.base import LEVELS, Level, Publisher, Subscriber
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.processing.pipeline_runner import is_private
 from meshfold_mesh.node.session import Session
+from meshfold_mesh.node.value_batch import PART_EVENTS, ValueBatch
 from meshfold_mesh.telemetry.app_spans import in_active_trace
 
 if TYPE_CHECKING:
     from meshfold_mesh.log.subscriptions.follower import StreamBatch
+    from meshfold_mesh.log.writing.attribution import RouteAttribution
     from meshfold_mesh.node.tokens.principal import TokenPrincipal
 
 __all__ = ("NodeRoutes",)
@@ -45,7 +49,7 @@ ANNOUNCE_S: Final = 2.0
 
 
 class NodeRoutes:
-    """Implements the methods of `Node` with the same names, which document them. It is thread-safe."""
+    """Implements the methods of `Node` and `NodeBridge` with the same names. It is thread-safe."""
 
     def __init__(self, lifecycle: NodeLifecycle) -> None:
         self._lifecycle = lifecycle
@@ -67,7 +71,7 @@ class NodeRoutes:
         outbox_bytes: int | None = None,
         token: Token | None = None,
     ) -> Publisher:
-        """See `Node.share`."""
+        """See `node.bridge.share`."""
         grace = None if grace is None else to_seconds(grace, "grace")
         options = None
         if check_route(r).is_durable or outbox_bytes is not None or token is not None:
@@ -101,26 +105,17 @@ class NodeRoutes:
         session = self._lifecycle.running()
         check_route(r)
         timeout_s = to_seconds(timeout, "timeout")
-        stored = session.store.shared(r.address)
-        bridge = stored or self.ensure_shared(r)
-        stored = stored or session.store.shared(r.address)
-        is_stored = stored is not None
-        if until is not None:
-            _require_level(r, until, is_stored=is_stored)
-        if stored is not None and stored.highest_token:
-            # The readers in this node's graph would get the event before the voters reject it.
-            stored.require_leadership()
+        bridge, publisher, is_stored = self._publisher_of(session, r, until)
         if not envelope.get("parents"):
             envelope = in_active_trace(session.diagnostics.recorder, envelope)
         envelope = with_current_inputs(envelope)
-        publisher = session.me.graph if stored is None else stored.attribution.publisher()
         # Publishing before the coroutine starts keeps the events in call order.
         try:
             event = publisher.try_publish(r, value, **envelope)
         except WouldBlock:
             event = None
-        level = until or ("broker" if session.me.context.temporary_state else "local")
-        waits = is_stored and (until or bridge.route.linger is None or bridge.state == "failed")
+        level = until or _default_level(session)
+        waits = is_stored and _waits_for_storage(bridge, until)
         if waits and event is not None and is_running_loop(loop := session.scope.loop):
             key = bridge, level, timeout_s
             if (wait := self._waits.get(key)) is None:
@@ -137,6 +132,66 @@ class NodeRoutes:
 
         return self._lifecycle.reply(finish())
 
+    def publish_many(
+        self,
+        r: Route[Any],
+        values: object,
+        times: object,
+        keys: object,
+        until: Level | None,
+        timeout: Duration,
+    ) -> Reply[int]:
+        """See `Node.publish_many`."""
+        session = self._lifecycle.running()
+        graph = session.me.graph
+        timeout_s = to_seconds(timeout, "timeout")
+        envelope = with_current_inputs(in_active_trace(session.diagnostics.recorder, {}))
+        batch = ValueBatch(check_route(r), values, times, keys, envelope)
+        bridge, publisher, is_stored = self._publisher_of(session, r, until)
+        is_one_part = batch.count <= PART_EVENTS
+        if is_one_part:
+            batch.check(0)
+            # Publishing before the coroutine starts keeps the events in call order.
+            with batch.noting_progress():
+                batch.try_publish(publisher, graph, batch.count)
+
+        async def publish_parts() -> None:
+            for start in range(0, batch.count, PART_EVENTS):
+                await (
+                    bridge.reached("local", timeout_s) if is_stored else _wait_until_sent(bridge, timeout_s)
+                )
+                await batch.publish(publisher, graph, min(batch.count, start + PART_EVENTS))
+
+        async def finish() -> int:
+            for start in () if is_one_part else range(0, batch.count, PART_EVENTS):
+                batch.check(start)
+                await asyncio.sleep(0)
+            with batch.noting_progress():
+                await (batch.publish(publisher, graph, batch.count) if is_one_part else publish_parts())
+                if is_stored and _waits_for_storage(bridge, until):
+                    await bridge.reached(until or _default_level(session), timeout_s)
+                elif not is_stored and bridge.state != "ready":
+                    await _wait_for_discovery(bridge, min(timeout_s, ANNOUNCE_S))
+            return batch.count
+
+        return self._lifecycle.reply(finish())
+
+    def _publisher_of(
+        self, session: Session, r: Route[Any], until: Level | None
+    ) -> tuple[Publisher, Graph | RouteAttribution, bool]:
+        """Share a route. Return its bridge, what the caller publishes through, and whether it is stored."""
+        stored = session.store.shared(r.address)
+        bridge = stored or self.ensure_shared(r)
+        stored = stored or session.store.shared(r.address)
+        if until is not None:
+            _require_level(r, until, is_stored=stored is not None)
+        if stored is None:
+            return bridge, session.me.graph, False
+        if stored.highest_token:
+            # The readers in this node's graph would get the event before the voters reject it.
+            stored.require_leadership()
+        return bridge, stored.attribution.publisher(), True
+
     def _begin_wait(self, key: tuple[Publisher, Level, float]) -> Reply[None]:
         del self._waits[key]
         bridge, level, timeout_s = key
@@ -151,7 +206,7 @@ class NodeRoutes:
         principal: TokenPrincipal | None,
         timeout: Duration,
     ) -> Reply[list[Event[T]]]:
-        """See `Node.append`."""
+        """See `node.bridge.append`."""
         from meshfold_mesh.node.appender import AppendingToken, check_append
 
         session = self._lifecycle.running()
@@ -186,8 +241,8 @@ class NodeRoutes:
         follower = Follower(session.store.routes.log, session.diagnostics.refusals, r, is_shared=is_shared)
         return iterate_in(session.scope.loop, follower.batches(start, cursor, provisional=provisional))
 
-    def read(self, r: Route[Any], *, since: Position | None = None, latest: bool = False) -> Bridge:
-        """See `Node.read`."""
+    def read(self, r: Route[Any], *, since: Position | None = None, latest: bool = False) -> Subscriber:
+        """See `node.bridge.read`."""
         options = None
         if check_route(r).is_durable or latest or since is not None:
             from meshfold_mesh.log.options import ReadOptions, require_durable
@@ -254,6 +309,29 @@ class NodeRoutes:
         session = self._lifecycle.connected() if event.time < since_ns else None
         bridge = None if session is None else session.bridges.incoming.get(event.route.address)
         return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
+
+
+def _default_level(session: Session) -> Level:
+    return "broker" if session.me.context.temporary_state else "local"
+
+
+def _waits_for_storage(bridge: Publisher, until: Level | None) -> bool:
+    return until is not None or bridge.route.linger is None or bridge.state == "failed"
+
+
+async def _wait_until_sent(bridge: Publisher, timeout_s: float) -> None:
+    """Wait until the queue of a live route is empty. More events could evict those that wait in it."""
+    await bridge.ready(timeout_s)
+    try:
+        async with asyncio.timeout(timeout_s):
+            await poll_until(lambda: not bridge.counters["pending"])
+    except TimeoutError:
+        raise TransportTimeout(
+            f"the events of {bridge.route.text} have not been sent after {timeout_s:g} s",
+            fix='check the connection and the consumers, or declare the route with retention="7d"',
+            subject=bridge.route.text,
+            timeout_s=timeout_s,
+        ) from None
 
 
 async def _wait_for_discovery(bridge: Publisher, timeout_s: float) -> None:

@@ -39,9 +39,9 @@ class NodePlacement:
 
     - **In the function of `Node.pipeline`**, the network is part of that consumer. Its connections between
       nodes are durable routes, which deliver each event exactly once. Lossy connections are live.
-    - **In `node.graph`**, all connections are live, nothing is saved, and you can edit the network while it
-      runs. Starting, editing and stopping block until the node has responded, so use `asyncio.to_thread` in
-      the node's event loop.
+    - **In `node.bridge.graph`**, all connections are live, nothing is saved, and you can edit the network
+      while it runs. Starting, editing and stopping block until the node has responded, so use
+      `asyncio.to_thread` in the node's event loop.
 
     If the node has no grants to publish and read these routes, `Node.pipeline` or `Network.start` raises
     `GrantDenied`.
@@ -80,7 +80,7 @@ class NodePlacement:
 
     @property
     def bridges(self) -> list[Bridge]:
-        """The open bridges of a network in `node.graph`, with their counters."""
+        """The open bridges of a network in `node.bridge.graph`, with their counters."""
         return list(self._bridges.values())
 
     def runs_here(self, on: str | None) -> bool:
@@ -106,10 +106,10 @@ class NodePlacement:
         session = self._session()
         self._require_outside()
         fix = "create the network in the function of `node.pipeline`"
-        if graph is not self._node.graph:
+        if graph is not self._node.bridge.graph:
             raise WiringError(
                 f"the network is not in a graph of {self._node.name}",
-                fix=f"pass node.graph, or {fix}",
+                fix=f"pass node.bridge.graph, or {fix}",
                 item="graph",
             )
         if (self._capacity, self._retention, self._retention_bytes) != (None, None, None):
@@ -167,14 +167,14 @@ class NodePlacement:
         self._close(lambda r, leaves: True)
         for key in self._wanted:
             if key not in self._bridges:
-                self._bridges[key] = self._node.read(key[0])
+                self._bridges[key] = self._node.bridge.read(key[0])
 
     def _share(self, r: Route[Any], lossy: bool) -> Bridge:
         if lossy:
-            return self._node.share(r, flow=FlowPolicy(backpressure="isolate", overflow="drop_oldest"))
+            return self._node.bridge.share(r, flow=FlowPolicy(backpressure="isolate", overflow="drop_oldest"))
         # Frames are large, so only a few may wait for the network.
         flow = FlowPolicy("propagate", "bulk_payload" if r.schema.id == FRAMES.id else None, overflow="block")
-        return self._node.share(r, flow=flow)
+        return self._node.bridge.share(r, flow=flow)
 
     def _close(self, now: Callable[[Route[Any], bool], bool]) -> None:
         """Close the selected bridges that are no longer needed.

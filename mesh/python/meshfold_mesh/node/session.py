@@ -27,7 +27,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.shutdown import Running
 from meshfold_mesh.base.unawaited_errors import log_unawaited_errors
-from meshfold_mesh.live import Bridge, Publisher
+from meshfold_mesh.live import Bridge, Publisher, Subscriber
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.declarer import LiveDeclarer
 from meshfold_mesh.live.factory import BridgeFactory
@@ -506,7 +506,7 @@ class Session:
 
     @cached_property
     def appender(self) -> Appender:
-        """The writer of `Node.append`. Use it in the node's event loop."""
+        """The writer of `node.bridge.append`. Use it in the node's event loop."""
         from meshfold_mesh.node.appender import Appender
 
         return Appender(
@@ -534,10 +534,10 @@ class Session:
         live = None if route.is_durable else self.bridges.outgoing.get(route.address)
         return self.store.shared(route.address) or (None if live is None or live.state == "closed" else live)
 
-    def read(self, route: Route[Any], options: ReadOptions | None) -> Bridge:
+    def read(self, route: Route[Any], options: ReadOptions | None) -> Subscriber:
         """Read a route into the graph: from the store if options are given, and otherwise live.
 
-        See `Node.read`.
+        See `node.bridge.read`.
         """
         self.presence.hints.look_soon()
         bridge = (

@@ -47,7 +47,7 @@ class LastEvents(Record, frozen=True, array_like=True):
     until_ns: Count
     #: if the store has lost them: when they begin
     lost_since_ns: Count | None = None
-    #: whether the writer has used `Node.append`, whose events may have no origin
+    #: whether the writer has used `node.bridge.append`, whose events may have no origin
     is_appender: bool = False
     #: whether the writer may still store lost events again
     is_refillable: bool = False

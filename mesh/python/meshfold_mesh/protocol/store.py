@@ -179,7 +179,7 @@ class DeclareRoute(ChangeRequest, frozen=True):
     large_schema_id: _Tag | None = None
     #: whether to leave an existing declaration as it is, even if the sender may change it
     must_match: bool = False
-    #: whether the sender uses `Node.append`
+    #: whether the sender uses `node.bridge.append`
     appends: bool = False
     #: the sender's result of `sign_membership`, without which other sites reject its frames
     membership: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
@@ -332,7 +332,7 @@ class RouteState(Record, frozen=True):
     #: how many nodes have stored entries
     writers: Count = 0
     expired_writers: Annotated[list[ExpiredWriter], msgspec.Meta(max_length=EXPIRED_WRITERS_MAX)] = []
-    #: whether a writer has used `Node.append`, or has lost events that its later frames do not follow
+    #: whether a writer has used `node.bridge.append`, or has lost events that its later frames do not follow
     lacks_positions: bool = False
     #: with `HISTORY_AND_LATEST`: the last entry that a snapshot includes. The values are in the later ones
     compacted: StreamOffset = StreamOffset()
@@ -399,7 +399,7 @@ class LostRange(Record, frozen=True, array_like=True):
     writer: _Tag
     since_ns: Count
     until_ns: Count
-    #: `appended`: the writer has used `Node.append`. `abandoned`: it has continued from an earlier row.
+    #: `appended`: the writer has used `node.bridge.append`. `abandoned`: it continued from an earlier row.
     #: `accepted`: they are its last events, and their loss is accepted
     kind: Literal["published", "appended", "abandoned", "accepted"]
 

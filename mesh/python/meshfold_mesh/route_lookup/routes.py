@@ -91,7 +91,7 @@ class RouteCatalog(Record, frozen=True):
 
 
 class ReadArguments(TypedDict, total=False):
-    """Arguments of `Node.read`."""
+    """Arguments of `node.bridge.read`."""
 
     latest: bool
     since: Literal["last"]
@@ -278,7 +278,7 @@ async def stored_if_known(node: Node, text: str) -> RouteState | None:
 
 
 async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
-    """Return a route as it is declared, and the arguments with which `Node.read` follows it.
+    """Return a route as it is declared, and the arguments with which `node.bridge.read` follows it.
 
     Raises the same errors as `require_declaration`.
     """

@@ -323,7 +323,7 @@ def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
     return TransportTimeout(
         f"no node that answered shares {r.text}{'' if node is None else f' as {node}'}; nothing was sent",
         fix="check with `meshfold status` that its owner is running and reachable;"
-        " the owner must call node.share(route)",
+        " the owner must call node.bridge.share(route)",
         subject=r.text,
     )
 

@@ -157,7 +157,7 @@ async def _run(
         stack.enter_context(FolderLock(_folder_of(context, name), f"process that runs {name}"))
         node = await asyncio.to_thread(Node, name, context, wait_s=wait_s)
         if server is not None:
-            server.report_to(node.graph.problems)
+            server.report_to(node.bridge.graph.problems)
         announced = dataclasses.replace(context, pid=os.getpid(), created_ns=time.time_ns())
         if announces:
             stack.callback(announced.unlink)

@@ -415,8 +415,8 @@ async def _watched(
 ) -> AsyncGenerator[Event[Any]]:
     """Yield the latest events of a route, and then each new one."""
     route, options = await find_route(node, text)
-    stream = node.graph.stream(route, provisional=provisional)
-    bridge = node.read(route, **options)
+    stream = node.bridge.graph.stream(route, provisional=provisional)
+    bridge = node.bridge.read(route, **options)
     if options:
         await bridge.ready(LOAD_S)
     stored: dict[FullKey, Event[Any]] = {}
@@ -521,7 +521,7 @@ def publish(
                 if r is None:
                     r = await _outgoing(node, route, schema, item)
                     if r.addr.variant != "request" and not r.has_history:
-                        stack.push_async_callback((await node.share(r).ready()).close)
+                        stack.push_async_callback((await node.bridge.share(r).ready()).close)
                     checked_at = time.monotonic()
                 elif r.addr.plane == "read" and not r.is_durable and time.monotonic() > checked_at + CHECK_S:
                     await _require_still_live(node, r)
@@ -567,11 +567,11 @@ async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[st
 
     item = from_json(r.schema, item)
     if r.has_history:
-        return {"event": (await node.append(r, [(item, {"key": key})]))[0].id}
+        return {"event": (await node.bridge.append(r, [(item, {"key": key})]))[0].id}
     if r.latest:
         return {"event": (await node.publish(r, item, key=key, until="broker")).id}
     if r.addr.variant != "request":
-        return {"event": (await node.graph.apublish(r, item, key=key)).id}
+        return {"event": (await node.bridge.graph.apublish(r, item, key=key)).id}
     with raising_call_failed():
         response = await node.request(r, item, key=key)
     row = {"event": response.write, "state": response.state, "owner": response.owner}

@@ -94,7 +94,7 @@ class RouteFeed:
         """
         route, options = await find_route(self._node, text)
         require = self._node.diagnostics.inspector.require
-        graph = self._node.graph
+        graph = self._node.bridge.graph
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
         recent: deque[Event[Any]] = deque(maxlen=RECENT_MAX)
@@ -136,7 +136,7 @@ class RouteFeed:
     @contextlib.asynccontextmanager
     async def _reading(self, route: Route[Any], options: ReadArguments) -> AsyncGenerator[Bridge]:
         route, options = self._options.get(route.address, (route, options))
-        bridge = self._node.read(route, **options)
+        bridge = self._node.bridge.read(route, **options)
         self._options[route.address] = route, options
         self._pages[route.address] += 1
         try:

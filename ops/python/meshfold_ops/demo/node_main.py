@@ -47,11 +47,11 @@ def notify_parent(event: str, **fields: Any) -> None:
 async def edge(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
     """Publish measurements of this host."""
     for r in routes_of().values():
-        node.graph.flow.retain(r, history=HISTORY)
-        await node.share(r).ready(READY_S)
-    node.read(PRESSURE)
+        node.bridge.graph.flow.retain(r, history=HISTORY)
+        await node.bridge.share(r).ready(READY_S)
+    node.bridge.read(PRESSURE)
     notify_parent("ready")
-    await Sampler(node.graph, routes_of(), marks).run(stop)
+    await Sampler(node.bridge.graph, routes_of(), marks).run(stop)
 
 
 async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
@@ -60,16 +60,16 @@ async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
     Only the leader of an election derives the route, so that it is published once.
     """
     for r in (*routes_of().values(), PRESSURE):
-        node.graph.flow.retain(r, history=HISTORY)
+        node.bridge.graph.flow.retain(r, history=HISTORY)
     routes = routes_of()
     cpu = routes["cpu"]
     memory = routes["memory"]
 
     def derive(event: Event[Sample]) -> None:
-        other = node.graph.latest(memory)
+        other = node.bridge.graph.latest(memory)
         if other is not None:
             pressure = max(event.value.values["percent"], other.value.values["percent"])
-            node.graph.publish(
+            node.bridge.graph.publish(
                 PRESSURE,
                 Sample({"percent": pressure}, marks["pressure"]),
                 parents=(event, other),
@@ -80,12 +80,12 @@ async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
         while True:
             with contextlib.suppress(NotLeader):
                 async with node.election(WRITER).lead():
-                    with node.graph.observe(cpu, derive):
+                    with node.bridge.graph.observe(cpu, derive):
                         await asyncio.Event().wait()
 
     for r in routes.values():
-        node.read(r)
-    await node.share(PRESSURE).ready(READY_S)
+        node.bridge.read(r)
+    await node.bridge.share(PRESSURE).ready(READY_S)
     notify_parent("ready")
     await first_of(derive_while_leading(), stop.wait())
 
@@ -98,7 +98,7 @@ async def outsider(node: Node, marks: dict[str, str], stop: asyncio.Event) -> No
     """Try to read without a grant, and report that both the node and the broker deny it."""
     target = routes_of()["cpu"]
     try:
-        node.read(target)
+        node.bridge.read(target)
     except GrantDenied as error:
         notify_parent("refused", **_denial(node, target.text, "META_READ", error))
     subjects = Subjects(node.admin.context.cluster, node.admin.context.site)
@@ -156,7 +156,7 @@ async def run(name: str, context: Path, marks: dict[str, str] | None) -> None:
 async def reader(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
     """Read everything."""
     for r in routes_of().values():
-        node.read(r)
+        node.bridge.read(r)
     notify_parent("ready")
     await stop.wait()
 

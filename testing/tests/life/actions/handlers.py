@@ -213,10 +213,12 @@ async def _run_script(plant: Plant, foreign: bool, retention: str) -> None:
     async def script(node: Node, stop: asyncio.Event) -> None:
         with contextlib.suppress(MeshfoldError):
             route = FOREIGN_READINGS if foreign else READINGS[plant.release.schema]
-            bridge = node.share(route.with_options(retention=retention, retention_bytes=RETENTION_BYTES))
+            bridge = node.bridge.share(
+                route.with_options(retention=retention, retention_bytes=RETENTION_BYTES)
+            )
             await bridge.ready()
             if foreign:
-                node.graph.publish(route, 2.5)
+                node.bridge.graph.publish(route, 2.5)
                 await bridge.reached("broker")
 
     with plant.trouble("script"):

@@ -163,7 +163,7 @@ class BadDevice(Neighbour):
         if dice.random() < INVENTS:
             keys = [f"{dice.random()}" for _ in range(INVENTED_KEYS)]
             values = [{"km": 1}] * len(keys)
-            node.graph.publish_many(routes[0], values, times=[time_ns] * len(keys), keys=keys)
+            node.bridge.graph.publish_many(routes[0], values, times=[time_ns] * len(keys), keys=keys)
             if self._invents_origins:
                 await self._invent_origins(node, routes[0], keys, time_ns)
         route = dice.choice(routes)

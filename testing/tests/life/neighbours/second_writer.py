@@ -101,7 +101,7 @@ class SecondWriter(Neighbour):
             options = ShareOptions.of(route)
             await parts_of(node).store.routes.log.declare(route, options.delivery, options.retention)
         else:
-            reader = node.read(route)
+            reader = node.bridge.read(route)
             try:
                 await reader.ready(1)
             finally:
@@ -153,7 +153,7 @@ class SecondWriter(Neighbour):
                     await node.publish(INPUT, value)
                 else:
                     principal = TOKEN if way == "token" else None
-                    await node.append(
+                    await node.bridge.append(
                         BOOK, [(value, {})], producer="p", sequence=self._number, principal=principal
                     )
                 break

@@ -88,8 +88,8 @@ async def _live(context: RequestContext, route: Route[Any], query: FollowQuery) 
     provisional = _has_provisional(query)
     if has_retained := query.latest and not route.latest:
         await read_live(context, route)
-        capacity = BUFFER_EVENTS + len(node.graph.latest_by_key(route))
-        stream = node.graph.stream(
+        capacity = BUFFER_EVENTS + len(node.bridge.graph.latest_by_key(route))
+        stream = node.bridge.graph.stream(
             route, replay_latest=True, capacity=capacity, overflow="drop_oldest", provisional=provisional
         )
     else:

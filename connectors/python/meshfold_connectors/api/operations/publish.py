@@ -40,7 +40,7 @@ async def publish(context: RequestContext, body: PublishRequest) -> PublishRespo
     if route.has_history:
         if producer is not None:
             context.services.access.admit_producer(context.principal, producer)
-        events = await context.node.append(
+        events = await context.node.bridge.append(
             route, records, producer=producer, sequence=or_none(body.sequence), principal=context.principal
         )
     elif producer is None and body.sequence is UNSET:

@@ -33,7 +33,7 @@ STORE_S: Final = 5.0
 async def read_live(context: RequestContext, route: Route[Any]) -> None:
     """Wait until the node's graph has the values that the producers of a live route retain."""
     context.hold(route)
-    await context.node.read(route).ready(TIMEOUT_S)
+    await context.node.bridge.read(route).ready(TIMEOUT_S)
 
 
 def follow_latest(
@@ -59,12 +59,12 @@ async def _latest_events(
         async with follow_latest(context, route, device, key) as batches:
             events, _ = await anext(batches)
             return events
-    elif not (is_own and node.graph.flow.published(route)):
+    elif not (is_own and node.bridge.graph.flow.published(route)):
         return (await node.latest(route, device=device, key=key, timeout=TIMEOUT_S)).values()
     elif node.diagnostics.transport.connected:
         with contextlib.suppress(NoQuorum, TransportClosed, TransportTimeout):
             return (await node.latest(route, device=device, key=key, timeout=STORE_S)).values()
-    return node.graph.latest_by_key(route).values()
+    return node.bridge.graph.latest_by_key(route).values()
 
 
 async def latest(context: RequestContext, query: LatestQuery) -> EventPage | Response:

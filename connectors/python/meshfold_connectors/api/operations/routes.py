@@ -115,7 +115,7 @@ async def declare_route(context: RequestContext, body: RouteDeclaration) -> Rout
     route = entry.route().at(address)
     check_expanded_size(route.schema.descriptor())
     context.hold(route)
-    await context.node.append(route, [])
+    await context.node.bridge.append(route, [])
     context.services.routes.forget(address)
     await _require_applied(context, route)
     return _info(context.principal, address, route.schema.descriptor(), True)

@@ -2,7 +2,7 @@
 
 Only the voters know of these events:
 
-- the batches of `Node.append` and the HTTP API, which state no position;
+- the batches of `node.bridge.append` and the HTTP API, which state no position;
 - those of a writer that the reader does not know, because the store has lost all its earlier entries;
 - those that a node has stored between its disk image and its restore, because it continues from the image;
 - the last ones of a writer, once their loss is accepted. Until then, windows wait for the writer;

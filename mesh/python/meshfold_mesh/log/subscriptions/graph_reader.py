@@ -1,4 +1,4 @@
-"""Reads every event of a durable route into a graph, for `Node.read`, `Node.stream` and pipeline streams.
+"""Reads every event of a durable route into a graph, for `node.bridge.read` and for streams.
 
 `GraphReader` saves no offset. It delivers each batch in steps, so that slow observers do not block the event
 loop for long, and it waits while a queue is full.

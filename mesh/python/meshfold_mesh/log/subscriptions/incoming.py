@@ -18,7 +18,7 @@ from meshfold_core.schema.codec import identity_of
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
-from meshfold_mesh.live.base import Bridge
+from meshfold_mesh.live.base import Subscriber
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.options import ReadOptions
@@ -35,7 +35,7 @@ __all__ = ("DurableReader",)
 REFUSED_S: Final = 2.0
 
 
-class DurableReader(Bridge):
+class DurableReader(Subscriber):
     """Delivers batches to the graph as fast as the graph's readers grant credit.
 
     After a rejection, it resumes once the cause has been resolved.

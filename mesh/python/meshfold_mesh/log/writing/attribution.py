@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar, Unpack
 
@@ -62,6 +62,18 @@ class RouteAttribution:
             raise
         self._add(0, 1)
         return event
+
+    def publish_many(
+        self, route: Route[T], values: Sequence[T], *, times: Sequence[int] | None, keys: Sequence[str] | None
+    ) -> None:
+        """Call `Graph.publish_many`, and count the events."""
+        self._add(len(values), 0)
+        try:
+            self._graph.publish_many(route, values, times=times, keys=keys)
+        except BaseException:
+            self._add(-len(values), 0)
+            raise
+        self._add(0, len(values))
 
     async def apublish(self, route: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Call `Graph.apublish`, and count the event. Await it in the node's event loop."""

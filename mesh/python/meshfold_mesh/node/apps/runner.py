@@ -33,9 +33,9 @@ async def sampler(node: Node, stop: asyncio.Event) -> None:
     """Publish measurements of this host on `NAME/host/...` at 20 Hz."""
     routes = routes_of(node.name, "sealed")
     for r in routes.values():
-        node.graph.flow.retain(r, history=HISTORY)
-        await node.share(r).ready(READY_S)
-    await Sampler(node.graph, routes).run(stop)
+        node.bridge.graph.flow.retain(r, history=HISTORY)
+        await node.bridge.share(r).ready(READY_S)
+    await Sampler(node.bridge.graph, routes).run(stop)
 
 
 def reader(routes: list[str]) -> App:
@@ -51,8 +51,8 @@ def reader(routes: list[str]) -> App:
                     lookup = await node.admin.query(DECLARATION_FIND, FindDeclaration(address))
                     if lookup.declared is not None:
                         r = lookup.declared.route()
-                        node.graph.flow.retain(r, history=HISTORY)
-                        await node.read(r, since="last" if r.has_history else None).ready(READY_S)
+                        node.bridge.graph.flow.retain(r, history=HISTORY)
+                        await node.bridge.read(r, since="last" if r.has_history else None).ready(READY_S)
                         del missing[address]
             await wait_for_event(stop, CATALOG_S)
 

@@ -72,7 +72,7 @@ class NodeDevices:
         self._running = None
 
     def add(self, shadow: Shadow[Any, Any]) -> None:
-        """See `DeviceHost.add`. It raises the errors of `Node.share`."""
+        """See `DeviceHost.add`. It raises the errors of `node.bridge.share`."""
         graph = self._graph()
         assert graph is not None
         routes = shadow.binding.request, shadow.binding.state
@@ -108,7 +108,7 @@ class NodeDevices:
     def publish_state(self, route: Route[Any]) -> None:
         """Publish the state of a binding, if this is its request route or its state route.
 
-        It raises the errors of `Node.share`.
+        It raises the errors of `node.bridge.share`.
         """
         if (device := self._devices.get(route.address)) is not None:
             with self._lock:

@@ -26,6 +26,6 @@ def require_own_devices(graph: Graph, outputs: Iterable[Route[Any]]) -> None:
                 f"a pipeline cannot send requests to {name}, because that device is not bound on this node",
                 fix="publish the results on a route of this node, and give that route a handler that calls"
                 " `await node.request(binding.request, value)`. If this node has the device, call"
-                " `node.graph.writes.bind` first",
+                " `node.bridge.graph.writes.bind` first",
                 item=name,
             )

@@ -22,7 +22,7 @@ from meshfold_security import Identity
 __all__ = ("ExpiredWriters", "record_offline_writers")
 
 #: A statement names a writer that has stored nothing for this long if it is offline, and otherwise for that
-#: long. A quiet writer reports every three minutes, unless it uses `Node.append`.
+#: long. A quiet writer reports every three minutes, unless it uses `node.bridge.append`.
 OFFLINE_NS: Final = 300 * 10**9
 SILENT_NS: Final = 3600 * 10**9
 

@@ -192,7 +192,7 @@ class Ledger:
         await self._catalog.put_usage(address, self.usage(address))
 
     async def add_appender(self, address: str, writer: bytes) -> None:
-        """Record that a writer uses `Node.append`. It raises the errors of `StoreCatalog`."""
+        """Record that a writer uses `node.bridge.append`. It raises the errors of `StoreCatalog`."""
         usage = self.usage(address)
         if writer not in usage.appenders:
             usage.appenders.append(writer)

@@ -112,7 +112,7 @@ class RouteUsage(msgspec.Struct):
     retired: dict[bytes, tuple[int, int]] = {}
     #: by writer: see `DeclareResponse.previous_run`
     previous_runs: dict[bytes, tuple[int, int]] = {}
-    #: the writers that have used `Node.append`
+    #: the writers that have used `node.bridge.append`
     appenders: list[bytes] = []
     #: see `RouteState.compacted`
     compacted: StreamOffset = StreamOffset()
