@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.job import Job
     from meshfold_mesh.consumers.queues.settlements import Settlement as Settlement
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
-    from meshfold_mesh.live import Bridge, Publisher
+    from meshfold_mesh.live import Bridge as Bridge
+    from meshfold_mesh.live import Publisher
     from meshfold_mesh.live import Subscriber as Subscriber
     from meshfold_mesh.log.subscriptions.follower import StreamBatch as StreamBatch
     from meshfold_mesh.member.context import Context
@@ -56,7 +57,6 @@ if TYPE_CHECKING:
     from meshfold_mesh.rpc.election import Election as Election
 
 __all__ = (
-    "Bridge",
     "Consumer",
     "Context",
     "Job",

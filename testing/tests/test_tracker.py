@@ -15,11 +15,12 @@ async def tracker_app(node: mf.Node, stop: asyncio.Event) -> None:
 
 async def test_a_silent_truck(mesh: SimulatedMesh) -> None:
     truck, tracker = await mesh.start("truck-7", tracker_app)
+    positions, alarms = tracker.stream(position), tracker.stream(silent)
     await truck.publish(position, 12.5, key="truck-7")
-    await mesh.until(lambda: tracker.bridge.graph.latest(position))
+    await anext(positions)
 
     with mesh.disconnect(truck):
         await truck.publish(position, 13.0, key="truck-7")
         await mesh.advance("31s")  # moves every clock, and runs what is due
-        alarm = tracker.bridge.graph.latest(silent)
-        assert alarm and (alarm.key, alarm.value) == ("truck-7", 12.5)
+        alarm = await anext(alarms)
+        assert (alarm.key, alarm.value) == ("truck-7", 12.5)

@@ -57,7 +57,7 @@ async def test_a_second_writer_cannot_turn_off_encryption(api: ApiMesh) -> None:
     await api.operator.admin.query(RULES_APPLY, RulesText(RULES.replace("[nodes]", role)))
     async with api.mesh.node("device") as device:
         with pytest.raises(MeshfoldError, match="secrecy"):
-            await device.append(mf.route(route.text, str, retention="7d", secrecy="none"), [])
+            await device.bridge.append(mf.route(route.text, str, retention="7d", secrecy="none"), [])
     await api.clients[0].submit(f"routes/{route.text}/events", events=EVENTS)
     # This reader would reject plaintext.
     assert [event.value for event in await api.shop.history(route)] == ["secret"]

@@ -64,7 +64,7 @@ async def test_a_truck_that_has_joined_late_keeps_no_earlier_window_open(
             readings: list[tuple[float, Any]] = [
                 (1.0, {"time": (start + 60 * minute + at) * SECOND}) for at in range(60)
             ]
-            await truck.append(FUEL.of(truck.name), readings)
+            await truck.bridge.append(FUEL.of(truck.name), readings)
         await mesh.advance(7)
     taken: list[float] = []
     taken_at_results: list[int] = []

@@ -165,7 +165,7 @@ async def test_an_appended_run_that_returns_after_its_loss_was_accepted_is_no_du
     runs = RUNS_MAX + 3
     ends: list[int] = []
     for number in range(runs):
-        await (await mesh.restart("edge")).append(COUNTS, [(number, {})])
+        await (await mesh.restart("edge")).bridge.append(COUNTS, [(number, {})])
         await mesh.stop("edge")
         ends += [stream.last_seq for stream in disk_of(mesh).streams.values()]
     (stream,) = disk_of(mesh).streams.values()
@@ -176,7 +176,7 @@ async def test_an_appended_run_that_returns_after_its_loss_was_accepted_is_no_du
     events: list[Event[Any]] = []
     consume(office, events)
     await mesh.until(lambda: len(events) == runs - 1)
-    await (await mesh.start("edge")).append(COUNTS, [(runs, {})])
+    await (await mesh.start("edge")).bridge.append(COUNTS, [(runs, {})])
     await mesh.until(lambda: len(events) > runs)
     assert sorted(values(events)) == list(range(runs + 1))
 

@@ -138,7 +138,7 @@ async def test_who_may_change_a_declaration_without_a_rule(simulated_mesh: Simul
         for node in (creator, *others[:-1]):
             await node.bridge.append(mf.route(stream, Alarm, retention="7d"), [])
         try:
-            await others[-1].append(mf.route(stream, NotedAlarm, retention="7d"), [])
+            await others[-1].bridge.append(mf.route(stream, NotedAlarm, retention="7d"), [])
         except MeshfoldError:
             return False
         return True
@@ -150,7 +150,7 @@ async def test_who_may_change_a_declaration_without_a_rule(simulated_mesh: Simul
     assert not await can_change("plant/two/writers", first, second, first)
 
     # The earlier schema stays valid, and only a node that may change the declaration extends the retention.
-    await second.append(mf.route("shop/own/node", Alarm, retention="30d"), [(Alarm(1), {})])
+    await second.bridge.append(mf.route("shop/own/node", Alarm, retention="30d"), [(Alarm(1), {})])
     current = await declared(shop, mf.route("shop/own/node", Alarm))
     assert current is not None and current.retention is not None
     assert (current.schema["name"], current.retention.age_s) == ("NotedAlarm", 7 * 86_400)

@@ -340,4 +340,4 @@ async def test_the_voters_reject_a_schema_that_expands_too_far(simulated_mesh: S
     schema = mf.Schema[Any]("json", name="Tree", codec=untyped_json(shape))
     a = await simulated_mesh.start("a")
     with pytest.raises(SchemaMismatch, match="too large"):
-        await a.append(mf.route("shop/sales/trees", schema, retention="1d"), [])
+        await a.bridge.append(mf.route("shop/sales/trees", schema, retention="1d"), [])

@@ -44,4 +44,4 @@ async def test_the_first_keys_come_with_a_grant_that_is_issued_concurrently(
         monkeypatch.setattr(HeldPermissions, "record", record_slowly)
         monkeypatch.setattr("meshfold_mesh.presence.credentials.KEYS_ASK_S", 10)
         async with mesh.node("till") as till:
-            await till.append(mf.route("shop/sales/orders", int, retention="1d"), [(1, {})])
+            await till.bridge.append(mf.route("shop/sales/orders", int, retention="1d"), [(1, {})])
