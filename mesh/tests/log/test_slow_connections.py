@@ -247,7 +247,7 @@ async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
     ]
     await office.store(seconds * bytes_per_s, entry_bytes, BLOBS if reader is four_handlers else BLOBS[:1])
     with office.connection(bytes_per_s):
-        office.bridge.read(reader)
+        office.read(reader)
         await office.has_all(3 * seconds)
     # It reads back its commits, too.
     useful_bytes = office.received_bytes if has_commits else office.sent_bytes
@@ -265,7 +265,7 @@ async def test_a_queue_that_stores_its_inputs_again_gets_through_a_backlog(
     """An event crosses the connection in a commit as well, and one commit is in flight at a time."""
     await office.store(8 * bytes_per_s if bytes_per_s == KBIT_256 else 3 * bytes_per_s, entry_bytes)
     with office.connection(bytes_per_s):
-        office.bridge.read(reader)
+        office.read(reader)
         await office.has_all(150)
     record_property("utilisation", round(office.received_bytes / office.elapsed_s / bytes_per_s, 2))
     record_property("goodput", round(office.sent_bytes / office.elapsed_s / bytes_per_s, 2))
@@ -300,7 +300,7 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
                 keep(job.value)
                 job.ack()
 
-    office.bridge.read(work)
+    office.read(work)
     return got
 
 
@@ -364,7 +364,7 @@ async def test_a_failover_pipeline_restores_its_state_over_a_slow_connection(
     await office.mesh.stop("first")
     await office.store(EVENT_BYTES, EVENT_BYTES)
     with office.connection(MBIT_2):
-        office.bridge.read(second)
+        office.read(second)
         await office.has_all(60)
     record_property("utilisation", round(office.received_bytes / office.elapsed_s / MBIT_2, 2))
     assert office.received_bytes > office.sent_bytes
@@ -394,7 +394,7 @@ async def test_a_link_exports_a_backlog_over_a_slow_connection_to_its_broker(
 async def test_readers_share_a_connection_and_no_query_waits_for_two_entries(office: Office) -> None:
     await office.store(16 * 64 * KIB, routes=BLOBS)
     with office.connection(KBIT_256):
-        office.bridge.read(four_handlers)
+        office.read(four_handlers)
         assert await office.slowest_query_s(lambda: office.got == office.sent or office.elapsed_s > 60) < 4
     assert office.got == office.sent
 
@@ -402,7 +402,7 @@ async def test_readers_share_a_connection_and_no_query_waits_for_two_entries(off
 async def test_a_reader_adapts_when_the_rate_drops(office: Office) -> None:
     await office.store(3 * MBIT_16)
     with office.connection(MBIT_16):
-        office.bridge.read(handler)
+        office.read(handler)
         await office.mesh.until(lambda: office.received_bytes > 2 * MBIT_16)
         left_bytes = office.sent_bytes - office.received_bytes
         with office.mesh.bandwidth("office", KBIT_256):
@@ -418,7 +418,7 @@ async def test_an_entry_that_takes_longer_than_every_timeout_arrives_once(
 ) -> None:
     await office.store(3 * entry_bytes, entry_bytes)
     with office.connection(bytes_per_s):
-        office.bridge.read(handler)
+        office.read(handler)
         await office.has_all(120)
     assert office.received_bytes < 3.5 * entry_bytes
     assert not office.counter("disconnected")
@@ -426,7 +426,7 @@ async def test_an_entry_that_takes_longer_than_every_timeout_arrives_once(
 
 async def test_a_live_reader_that_falls_behind_changes_to_pulling(office: Office) -> None:
     await office.store(EVENT_BYTES, EVENT_BYTES)
-    office.bridge.read(handler)
+    office.read(handler)
     await office.has_all(5)
     with office.connection(MBIT_2):
         office.begin()
@@ -440,7 +440,7 @@ async def test_a_live_reader_that_falls_behind_changes_to_pulling(office: Office
 
 async def test_a_reader_that_has_caught_up_needs_no_voter(office: Office) -> None:
     await office.store(8 * 64 * KIB)
-    office.bridge.read(handler)
+    office.read(handler)
     await office.has_all(5)
     office.mesh.kill("hub")
     await office.store(8 * 64 * KIB)
@@ -451,7 +451,7 @@ async def test_a_reader_that_has_caught_up_needs_no_voter(office: Office) -> Non
 async def test_another_voter_pulls_when_one_is_cut_off(office: Office) -> None:
     await office.store(12 * MBIT_2)
     with office.connection(MBIT_2):
-        office.bridge.read(handler)
+        office.read(handler)
         await office.mesh.until(lambda: office.got)
         with office.mesh.disconnect(parts_of(office.node).voter_client._next().name):
             await office.has_all(30)
@@ -468,7 +468,7 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
 
     await office.store(64 * KIB)
     monkeypatch.setattr(parts_of(office.node).store.routes.log.downlink, "pull", withhold)
-    office.bridge.read(handler)
+    office.read(handler)
     await office.mesh.until(lambda: queries)
     thief = parts_of(office.plant)
     stolen: list[Message] = []

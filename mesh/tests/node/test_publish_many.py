@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
@@ -32,7 +33,7 @@ async def test_columns_are_stored_in_call_order_with_times_and_keys(simulated_me
     depot = await simulated_mesh.start("depot")
     table = pd.DataFrame({"value": [1, 2], "key": ["a", "b"], "time": [NOON, NOON]}, index=[9, 4])
     local = table["time"].dt.tz_convert("Europe/Oslo")
-    calls = [
+    calls: list[Awaitable[object]] = [
         depot.publish_many(STORED, table["value"], times=local, keys=table["key"]),
         depot.publish_many(STORED, np.array([3]), times=np.array([NOON_NS]), keys=np.array(["c"])),
         depot.publish(STORED, 4, time=NOON),

@@ -186,7 +186,7 @@ async def test_the_rules_follow_the_values_and_wrong_ones_change_nothing(
     def release(rules: str) -> tuple[bool, str]:
         secrets["mesh-plan"] = plan_secret(rules)
         pod = VoterPod("mesh", "voters-0", tmp_path / "hub")
-        return apply_rules(pod), pod.bridge.read(Revision, "export").text
+        return apply_rules(pod), pod.read(Revision, "export").text
 
     async with founded(tmp_path, "hub") as machines:
         monkeypatch.setenv("MESHFOLD_NATS", machines.server.url)
@@ -262,7 +262,7 @@ async def test_links_follow_the_values(
         secrets[f"{site}-plan"] = plan_secret(f'[links.{other}]\nrelay = "nats://127.0.0.1:1"\n', links=links)
         pod = VoterPod(site, "voters-0", tmp_path / site / "hub")
         is_applied = apply_rules(pod) and apply_links(pod, read_link_tokens(pod))
-        return is_applied, [row.summary.site for row in pod.bridge.read(LinkListing, "link", "ls").links]
+        return is_applied, [row.summary.site for row in pod.read(LinkListing, "link", "ls").links]
 
     async with founded(tmp_path / "harbour", "hub") as machines:
         monkeypatch.setenv("MESHFOLD_NATS", machines.server.url)

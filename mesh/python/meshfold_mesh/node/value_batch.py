@@ -129,7 +129,7 @@ def _key_of(key: object) -> Any:
 def _list_of(column: Any, name: str) -> list[Any]:
     # Iterating over these would yield characters, bytes or the names of columns.
     is_whole = issubclass(type(column), str | bytes | bytearray | Mapping) or hasattr(column, "columns")
-    if not is_whole and getattr(column, "ndim", 1):
+    if not is_whole and getattr(column, "ndim", None) != 0:
         for method in ("tolist", "to_list", "to_pylist"):
             if hasattr(column, method):
                 return list(getattr(column, method)())

@@ -82,7 +82,7 @@ class Controller:
         if self._checked == (inputs, pod.entries, has_passphrase) and time.monotonic() < self._next_check:
             return
         # During an outage, the step ends here. The list of tokens would be that of this volume only.
-        members = pod.bridge.read(RecordedMembers, "node", "ls").nodes
+        members = pod.read(RecordedMembers, "node", "ls").nodes
         # Apply the rules first, so that a new kind of worker has its permissions before it gets its token.
         has_rules = apply_rules(pod)
         renew_tokens(pod)
@@ -138,7 +138,7 @@ class Controller:
                 pod.run("node", "retire", member)
                 log.info(
                     "retired %s, because its folder is gone",
-                    pod.bridge.read(RecordedMember, "node", "rm", member).name,
+                    pod.read(RecordedMember, "node", "rm", member).name,
                 )
         return all_alive and not gone
 
@@ -186,7 +186,7 @@ def _require_majority(pod: VoterPod, present: int) -> None:
 
 def _change_voters(pod: VoterPod, wanted: list[str | None], has_passphrase: bool) -> bool:
     """Make the nodes of the pods the voters. Return True if they all were already, and no others."""
-    voters = pod.bridge.read(VoterListing, "voter", "ls").voters
+    voters = pod.read(VoterListing, "voter", "ls").voters
     # A learner is a voter that is still being added. Adding it again continues that.
     responds = {row.name: row.responds for row in voters if row.role != "learner" or row.name not in wanted}
     changes = voter_changes(wanted, responds)

@@ -60,7 +60,7 @@ def apply_links(pod: VoterPod, tokens: dict[str, bytes]) -> bool:
 
 
 def _is_linked(pod: VoterPod, site: str) -> bool:
-    return any(row.summary.site == site for row in pod.bridge.read(LinkListing, "link", "ls").links)
+    return any(row.summary.site == site for row in pod.read(LinkListing, "link", "ls").links)
 
 
 def _join(pod: VoterPod, site: str, token: bytes) -> None:

@@ -59,12 +59,12 @@ def _apply(pod: VoterPod, folder: Path) -> None:
     for name, text in (pod.plan.gateway_files | {"rules.toml": pod.plan.rules}).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(text.encode())
-    planned = pod.bridge.read(_PlanOutput, "plan", f"{folder}/rules.toml")
+    planned = pod.read(_PlanOutput, "plan", f"{folder}/rules.toml")
     if not planned.differs:
         return
     # One gateway must not hold back the rules of all nodes. It keeps its previous file.
     for gateway in planned.gateways:
         if gateway.outcome == "rejected":
             log.error("%s rejects its gateway file: %s", gateway.node, "; ".join(gateway.details))
-    applied = pod.bridge.read(RulesPlan, "apply", f"{folder}/rules.toml", "--wait=0s")
+    applied = pod.read(RulesPlan, "apply", f"{folder}/rules.toml", "--wait=0s")
     log.info("applied the rules as revision %d", applied.revision)

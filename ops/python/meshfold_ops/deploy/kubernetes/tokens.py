@@ -34,7 +34,7 @@ def renew_tokens(pod: VoterPod) -> None:
 
     :raises ConfigError: if a command or the Kubernetes API fails
     """
-    invites = {row.id: row for row in pod.bridge.read(InviteList, "invite", "--list").invites}
+    invites = {row.id: row for row in pod.read(InviteList, "invite", "--list").invites}
     ids = {key: _id_of(text) for key, text in pod.entries.items() if key.startswith("token.")}
     for key in ids.keys() - pod.plan.tokens(ids):
         for invite in [row for row in invites.values() if row.name == key.split(".")[1]]:
@@ -45,7 +45,7 @@ def renew_tokens(pod: VoterPod) -> None:
         if present is None or is_due(present, time.time_ns() // 1_000_000):
             name = key.removeprefix("token.")
             options = (f"--uses={USES_MAX}", f"--for={TOKEN_DAYS}d", f"--nats={pod.plan.url}")
-            created = pod.bridge.read(_NewToken, "invite", name, *options)
+            created = pod.read(_NewToken, "invite", name, *options)
             # The second entry stays until all members of this kind are retired.
             pod.publish({key: created.token} | ({f"kind.{name}": name} if name in pod.plan.workers else {}))
             log.info("created a join token for %s", name)
