@@ -9,7 +9,7 @@ import contextlib
 import random
 from collections.abc import AsyncGenerator, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import unquote
 
 import asyncpg
@@ -247,7 +247,7 @@ class Postgres:
         except asyncpg.PostgresError as error:
             if str(getattr(error, "sqlstate", "")).startswith(_TRANSIENT_ERRORS):
                 raise
-            return error
+            return cast(Exception, error)
         return None
 
     def _table_error(self, error: Any) -> ConfigError:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -92,15 +93,17 @@ async def test_outputs_of_the_last_commit_arrive_once(
 async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def declare(node: Node, numbers: Callable[[int], list[int]]) -> Consumer:
+        sums = node.pipe(NUMBERS).flat_map(numbers).scan(lambda total, one: total + one, 0)
+        return sums.into(TOTALS, name="totals", failover=True, lease=LEASE_S)
+
     monkeypatch.setattr(Lease, "_lose", lambda self: None)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
-        first = a.pipeline("totals", failover=True, lease=LEASE_S)(
-            lambda graph: graph.pipe(NUMBERS).flat_map(lambda one: [-1] * 9).into(TOTALS)
-        )
+        first = declare(a, lambda one: [-1] * 9)
         await runner_of(await first.ready(WAIT_S)).commit()
         await parts_of(a).consumer_runtime.electorate.resign(checkpoints_of(first).lease.token)
-        second = b.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
+        second = declare(b, lambda one: [one])
         totals = collect(hub, TOTALS)
         await until(lambda: second.running)
         hub.graph.publish(NUMBERS, 1)

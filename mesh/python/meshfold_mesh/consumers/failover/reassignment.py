@@ -152,7 +152,7 @@ class Reassignment:
             problems.report(
                 f"assignment of {name}",
                 (
-                    f"this node runs no task of {name}, because {others} declare other partitions,"
+                    f"this node runs no task of {name}, because the version on {others} has other partitions,"
                     " another `by` or other stateful stages"
                 ),
                 fix="deploy the same version on all nodes",
