@@ -116,6 +116,15 @@ pub enum News {
     Keeps,
     /// The writer has not measured. It replaces an open outage of the writer with the same id.
     Outage(Box<Outage>),
+    /// The writer has declared its route, and has had no event. The source 0 stands for any source of the producer.
+    Declared {
+        /// Shared keys wait for it beyond this time, ns.
+        time: i64,
+        /// For how much more time of storage they wait, ns. With 0, they wait no longer.
+        wait: i64,
+        /// See `Reached`.
+        root: Tag,
+    },
 }
 
 /// How old an event may be when it is published.
@@ -223,6 +232,7 @@ impl News {
             self,
             Self::Complete
                 | Self::Clock { .. }
+                | Self::Declared { .. }
                 | Self::Stopped
                 | Self::Missing(_)
                 | Self::Retired(_)
@@ -322,7 +332,7 @@ impl Report {
     pub fn limit(bytes: &[u8], since: i64, stored: i64) -> Option<Vec<u8>> {
         let mut report: Self = postcard::from_bytes(bytes).ok()?;
         report.entries.retain_mut(|(.., news)| match news {
-            News::Reached { time, .. } | News::Clock { time, .. } => {
+            News::Reached { time, .. } | News::Clock { time, .. } | News::Declared { time, .. } => {
                 *time = since.min(*time);
                 true
             }

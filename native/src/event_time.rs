@@ -247,8 +247,9 @@ pub(crate) fn take_progress(
     reports.unwrap_or_default().into()
 }
 
-/// The route tag, the producer, the producer at the start of the chain, the key, the time of the last advance and the age.
-type WaitingRow = (Tag, Tag, Tag, Option<String>, i64, Option<i64>);
+/// The route tag, the producer, the producer at the start of the chain, the key, the time of the last advance, whether it has
+/// published, and the age.
+type WaitingRow = (Tag, Tag, Tag, Option<String>, i64, bool, Option<i64>);
 
 /// Return the origins that results have waited for since more than `idle`.
 #[pyfunction]
@@ -262,6 +263,7 @@ pub(crate) fn waiting_origins(graph: &GraphBase, now_ns: i64) -> Vec<WaitingRow>
             one.root,
             key,
             one.since,
+            one.has_published,
             one.age,
         )
     });

@@ -173,6 +173,17 @@ impl Report {
         add(this, source, News::CaughtUp(time_ns))
     }
 
+    /// `time_ns` is None while shared keys wait for the writer whatever their times.
+    #[pyo3(signature = (time_ns, wait_ns, source = 0))]
+    fn declared(this: Chained<'_>, time_ns: Option<i64>, wait_ns: i64, source: u64) -> Chained<'_> {
+        let news = News::Declared {
+            time: time_ns.unwrap_or(i64::MIN),
+            wait: wait_ns,
+            root: Tag::default(),
+        };
+        add(this, source, news)
+    }
+
     fn stopped(this: Chained<'_>) -> Chained<'_> {
         add(this, ANY_SOURCE, News::Stopped)
     }

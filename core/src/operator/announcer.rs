@@ -94,6 +94,10 @@ impl Announcer {
         for Progress { origin, news, .. } in self.step.drain(..) {
             match news {
                 News::Writes(..) | News::Outage(_) => self.urgent.push((origin, news)),
+                News::Declared { wait: 1.., .. } => {
+                    self.pending.remove(&origin);
+                    self.urgent.push((origin, news));
+                }
                 News::Gap(gap) => drop(self.gaps.insert((origin.writer(), gap.id), gap)),
                 News::GapsEnd(time) => drop(self.gaps_ends.insert(origin.writer(), time)),
                 News::WaitsLess(_) => self.waits_less = true,
@@ -119,7 +123,7 @@ impl Announcer {
                     self.urgent.push((origin, news));
                 }
                 _ => {
-                    self.has_ended |= news == News::Ended;
+                    self.has_ended |= matches!(news, News::Ended | News::Declared { .. });
                     self.pending.insert(origin, news);
                 }
             }
@@ -213,7 +217,7 @@ impl Announcer {
         // The slowest comes first, so that no other origin overtakes it.
         after.sort_by_key(|(.., news)| match news {
             News::Reached { time, .. } => (1, *time),
-            News::Ended => (2, 0),
+            News::Ended | News::Declared { .. } => (2, 0),
             _ => (0, 0),
         });
         if resets {

@@ -6,7 +6,7 @@
 //! passes the progress on to the later stages (`passing.rs`).
 //!
 //! Origins belong to writers (`writers.rs`), whose clocks can fire timers early (`early.rs`), and whose gaps taint results
-//! (`coverage.rs`).
+//! (`coverage.rs`). A writer counts from before its first event (`declared.rs`).
 //!
 //! Invariants
 //! - No clock decides what is late or final. Only the items, the progress reports and their times of storage do.
@@ -15,6 +15,7 @@
 
 mod clock;
 mod coverage;
+mod declared;
 mod early;
 mod keys;
 mod origins;
@@ -41,6 +42,7 @@ use super::producers::ProducerFault;
 use super::sorted::Sorted;
 use super::wall_clock_monitor::WallClockMonitor;
 use super::{Item, Out, Table};
+use crate::event::Tag;
 use crate::gap::Cause;
 use crate::origin::{
     AHEAD, BOUNDED, BY_DEVICE, BY_KEY, DERIVED, EXPLICIT, NONE, OriginId, SHARED, STAND_IN,
@@ -165,7 +167,11 @@ pub(super) struct Watermarks {
     now: i64,
     /// The number of each origin, by input.
     numbers: BTreeMap<(usize, OriginId), u64>,
-    /// The last result of a lookup in it.
+    /// The input, the route and the number of each declared origin.
+    declared: BTreeSet<(usize, Tag, u64)>,
+    /// False if none of them has advanced or ended since `release_held`.
+    may_release: bool,
+    /// The last result of a lookup in `numbers`.
     last: Option<(usize, OriginId, u64)>,
     /// For each input, the origins that count, by a watermark that each has had.
     slowest: [BTreeSet<(i64, u64)>; PORTS as usize],
@@ -204,6 +210,8 @@ impl Watermarks {
             has_tick: false,
             now: 0,
             numbers: BTreeMap::new(),
+            declared: BTreeSet::new(),
+            may_release: false,
             last: None,
             slowest: Default::default(),
             waiting: BTreeSet::new(),
@@ -366,6 +374,7 @@ impl Watermarks {
             Some(number) => self.reach(number, arrival.time, arrival.is_ahead, out),
             None => self.follow_storage(out),
         }
+        self.release_held(out);
     }
 
     /// Like `advance`, for a later item of the same origin, if `is_steady` holds for its time.
@@ -477,6 +486,7 @@ impl Watermarks {
             other => self.take_statement(writer, other, out),
         }
         self.expire(out);
+        self.release_held(out);
         self.follow_storage(out);
     }
 
@@ -550,6 +560,7 @@ impl Watermarks {
 
     fn index(&mut self) {
         self.numbers.clear();
+        self.declared.clear();
         self.slowest = Default::default();
         self.waiting.clear();
         self.untold.clear();
@@ -557,6 +568,8 @@ impl Watermarks {
         self.last = None;
         for (number, known) in self.origins.range(..) {
             self.numbers.insert((known.port, known.id), number);
+            self.declared.extend(known.declared_place(number));
+            self.may_release |= known.paused.is_some();
             self.slowest[known.port].extend(known.indexed.map(|time| (time, number)));
         }
         let due = self.keys.iter().map(|(key, entry)| entry.state.place(key));
@@ -578,12 +591,15 @@ impl Watermarks {
             let (name, slowest) = ((known.port, known.id), &mut self.slowest[known.port]);
             if undone == Undone::Returns {
                 self.numbers.insert(name, number);
+                self.declared.extend(known.declared_place(number));
+                self.may_release |= known.paused.is_some();
                 slowest.extend(known.indexed.map(|time| (time, number)));
                 return;
             }
             if self.numbers.get(&name) == Some(&number) {
                 self.numbers.remove(&name);
             }
+            (known.declared_place(number)).map(|place| self.declared.remove(&place));
             known.indexed.map(|time| slowest.remove(&(time, number)));
         });
         self.keys.roll_back_with(|undone, entry| {

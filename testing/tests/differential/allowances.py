@@ -130,6 +130,8 @@ def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
             if not is_shared(plan, stages) and plan.layout == "fleet":
                 # The device announces its backlog on both routes before it sends any.
                 stored_s = own.at_s
+            if plan.declared_sides(device):
+                stored_s = min(stored_s, begin_s)
             if own.event_s < known_s.setdefault(origin, stored_s + plan.slack_s + plan.lead_s):
                 yield Span(device, own.event_s, own.event_s)
 

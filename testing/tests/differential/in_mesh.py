@@ -268,6 +268,9 @@ class _Run:
             if has_source
             else self._field.start(*plan.clocks)
         )
+        for side in plan.declared_sides(VICTIM):
+            victim = await self._field.until(lambda: self._field.node(VICTIM))
+            await victim.share(input_route(plan, side, VICTIM)).ready()
         for number, consumer in enumerate(plan.consumers):
             site = self._site_of(number)
             source = self._source(number, site)

@@ -127,6 +127,11 @@ class Writer:
         self._reports: dict[mf.Route[float], tuple[Entry, int | None, int, int]] = {}
         #: by route: the gap of its predecessor, which readers add to its first events
         self._inherited: dict[mf.Route[float], Gap] = {}
+        #: an empty entry for each route that it has declared
+        self._declared = [
+            Entry(input_route(plan, side), input_route(plan, side, name), name, self.producer, [])
+            for side in plan.declared_sides(name)
+        ]
         self.is_online = True
         self._was_offline = False
         self.skew_ns = 0
@@ -201,6 +206,9 @@ class Writer:
         if not self.is_online:
             return
         now_ns = self._store.clock.wall_ns
+        for entry in (entry for entry in self._declared if entry.route not in self._reports):
+            report = Report().waits(OFFLINE_MAX_S * SECOND).declared(self.now_ns, OFFLINE_MAX_S * SECOND)
+            self._outbox.append(entry._replace(report=report.encode()))
         for route, (entry, age_ns, last_ns, next_ns) in self._reports.items():
             if was_offline and any(own.route == route for own in self._outbox):
                 self._store.add([entry._replace(report=Report().backlog(self.now_ns).encode())])

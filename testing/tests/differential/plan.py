@@ -219,6 +219,12 @@ class Plan:
         """Return the side whose route has a reading. One device writes the second input of a union."""
         return reading.side or int(self.stages[0].kind == "union" and reading.device == VICTIM)
 
+    def declared_sides(self, device: str) -> list[int]:
+        """Return the sides whose routes a device declares at the start."""
+        if (device, self.loss, self.layout) != (VICTIM, "long outage", "fleet"):
+            return []
+        return [side or int(self.stages[0].kind == "union") for side in self.timed_sides]
+
     def time_ns(self, seconds: int) -> int:
         return self.start_ns + seconds * SECOND
 

@@ -157,7 +157,7 @@ impl Watermarks {
     pub(super) fn after_watermark(&self, writer: Writer) -> i64 {
         let counting = self
             .origins_of(writer)
-            .filter(|(_, it)| it.indexed.is_some());
+            .filter(|(_, it)| it.indexed.is_some() && !it.is_declared());
         let known = counting
             .map(|(_, it)| it.watermark)
             .filter(|at| *at != UNKNOWN);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::keys::READY;
-use super::writers::{EXPECTED, UNREPORTED};
+use super::writers::{BACKLOG, EXPECTED, UNREPORTED};
 use super::{Arrival, NOTHING, PORTS, SECOND, UNKNOWN, Watermarks};
 use crate::event::{EventId, Tag};
 use crate::gap::{Cause, Gap, OPEN};
@@ -23,7 +23,7 @@ pub(super) const DAY: i64 = 1440 * MINUTE;
 /// For how long a writer is waited for unless it states more, ns.
 pub(in crate::operator) const WAIT_MAX: i64 = 8 * DAY;
 /// Maximum number of origins, and of writers. Beyond that, the producer with the most loses half of them.
-const ORIGINS_MAX: usize = 1 << 16;
+pub(super) const ORIGINS_MAX: usize = 1 << 16;
 
 /// How far an origin has advanced.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -36,12 +36,12 @@ pub(super) struct OriginTime {
     pub(super) advanced_at: i64,
     /// The one in which it last sent something.
     heard_at: i64,
-    /// For a merged origin, the one in which its stage has last named it. Otherwise 0.
+    /// For a merged origin, the one in which its stage has last named it. For a declared one, when it ends. Otherwise 0.
     pub(super) renewed_at: i64,
     /// `Origin::published` of its last item, and about the greatest age of its recent ones, ns.
     pub(super) published: i64,
     pub(super) age: Option<i64>,
-    /// While its writer is paused: the time that it has reached.
+    /// While its writer is paused, or a declared origin holds it: the time that it has reached.
     pub(super) paused: Option<i64>,
     /// Whether it has advanced although it is stale.
     pub(super) is_behind: bool,
@@ -99,6 +99,8 @@ pub struct Waiting {
     pub key: Key,
     /// The time of storage at which it last advanced, ns.
     pub since: i64,
+    /// False if its writer has only declared its route.
+    pub has_published: bool,
     /// If a maximum age would end the wait: the age that its events have had, ns.
     pub age: Option<i64>,
 }
@@ -135,6 +137,9 @@ impl Watermarks {
             self.shed_origins(out);
         }
         let number = self.add(port, id, out);
+        if id.name != BACKLOG {
+            self.end_declared((port, id.writer()));
+        }
         if epoch != 0 {
             self.expect(port, id, id.producer, out);
         }
@@ -150,7 +155,7 @@ impl Watermarks {
         number
     }
 
-    fn add(&mut self, port: usize, id: OriginId, out: &mut Out) -> u64 {
+    pub(super) fn add(&mut self, port: usize, id: OriginId, out: &mut Out) -> u64 {
         let is_paused = (self.writer((port, id.writer()), out)).is_some_and(|it| it.is_paused);
         let number = self.state.next_number;
         self.state.next_number += 1;
@@ -178,6 +183,7 @@ impl Watermarks {
         if may_end(id.writer(), out) {
             self.check_at(known.advanced_at.saturating_add(WAIT_MAX));
         }
+        self.declared.extend(known.declared_place(number));
         self.origins.insert(number, known);
         self.numbers.insert((port, id), number);
         self.slowest[port].insert((UNKNOWN, number));
@@ -279,6 +285,7 @@ impl Watermarks {
         {
             return;
         }
+        let held_at = self.held_by_declared(number);
         let Some(known) = self.origins.get_mut(&number) else {
             return;
         };
@@ -304,10 +311,17 @@ impl Watermarks {
             known.deferred = None;
         }
         if let Some(reached) = &mut known.paused {
+            if time > *reached && !self.declared.is_empty() {
+                // It must not end as idle while it is held.
+                known.advanced_at = minute_of(out.storage_time());
+            }
             *reached = time.max(*reached);
             return;
         }
-        let watermark = time.saturating_sub(self.clock.behind);
+        let mut watermark = time.saturating_sub(self.clock.behind);
+        if watermark > held_at {
+            (known.paused, watermark) = (Some(time), held_at);
+        }
         if watermark <= known.watermark {
             return;
         }
@@ -423,9 +437,11 @@ impl Watermarks {
                 known.watermark
             };
             if !is_stale && time <= indexed {
-                if input.is_used && indexed > input.watermark {
-                    self.state.inputs[port].watermark = indexed;
-                    self.wake(port as u64, indexed);
+                // Only a declared origin can be ahead of the newest one.
+                let least = indexed.min(input.newest);
+                if input.is_used && least > input.watermark {
+                    self.state.inputs[port].watermark = least;
+                    self.wake(port as u64, least);
                 }
                 return;
             }
@@ -451,11 +467,12 @@ impl Watermarks {
     pub(super) fn follow_until(&mut self, arrival: i64) {
         // A key that the second input of a join releases may then wait for the first one.
         for port in (0..self.clock.ports).chain(0..self.clock.ports - 1) {
-            if self.slowest[port].is_empty() && !self.clock.watermark {
-                let passed = (port as u64, arrival, None);
+            if let Some(limit) = self.free_until(port).filter(|_| !self.clock.watermark) {
+                let until = arrival.min(limit);
+                let passed = (port as u64, until, None);
                 let last = self.waiting.range((port as u64, UNKNOWN, None)..passed);
                 let due = last.map(|(_, due, _)| *due).next_back();
-                if let Some(due) = due.max(self.other_input_reached(port, arrival)) {
+                if let Some(due) = due.max(self.other_input_reached(port, until)) {
                     let input = &mut self.state.inputs[port];
                     input.watermark = input.watermark.max(due);
                     self.wake(port as u64, due);
@@ -468,7 +485,7 @@ impl Watermarks {
     /// Return how far an input without origins follows the other one. The merged origin does not end while that has
     /// origins, so the later stages would wait for this input for ever.
     fn other_input_reached(&self, port: usize, arrival: i64) -> Option<i64> {
-        let other = (0..self.clock.ports).find(|other| !self.slowest[*other].is_empty())?;
+        let other = (0..self.clock.ports).find(|other| self.free_until(*other).is_none())?;
         let reached = self.state.inputs[other].watermark.min(arrival);
         (self.merged_told().is_some() && reached > self.state.inputs[port].watermark)
             .then_some(reached)
@@ -488,8 +505,12 @@ impl Watermarks {
                 continue;
             };
             self.numbers.remove(&(known.port, known.id));
+            if let Some(place) = known.declared_place(*number) {
+                self.declared.remove(&place);
+                self.may_release = true;
+            }
             (known.indexed).map(|time| self.slowest[known.port].remove(&(time, *number)));
-            if known.told.is_some() {
+            if known.told.is_some() || known.is_declared() {
                 self.ended
                     .insert(*number, self.output_id(known.port, known.id));
             }
@@ -510,7 +531,8 @@ impl Watermarks {
         }
         let newer = numbers.split_off(numbers.len() / 2);
         let mut since = BTreeMap::new();
-        for known in newer.iter().filter_map(|number| self.origins.get(number)) {
+        let ended = newer.iter().filter_map(|number| self.origins.get(number));
+        for known in ended.filter(|known| !known.is_declared()) {
             let least = since
                 .entry((known.port, known.id.writer()))
                 .or_insert(NOTHING);
@@ -555,14 +577,24 @@ impl Watermarks {
         for (number, known) in self.origins.range(PORTS..READY) {
             let own = first_due(number);
             let due = known.indexed.map_or(own, |_| own.min(shared[known.port]));
+            let reached = known.paused.map(|it| it.saturating_sub(self.clock.behind));
+            if reached >= Some(due)
+                && let Some(holder) = self.holder_of(known)
+            {
+                found.extend((holder.watermark == UNKNOWN || due < since).then_some(holder));
+                continue;
+            }
             // An origin that is uploading its backlog is not to blame, unless the others are far ahead of it.
             let overtaken_at = self.state.inputs[known.port].newest.min(now);
             let is_slow = known.advanced_at < since
                 || due < overtaken_at.saturating_sub(self.clock.patience());
             let is_silent_input = known.port == 1 && known.id == OriginId::local(UNREPORTED);
+            // A declared origin is named as soon as it holds anything back, until it has reported a time.
+            let is_unheard = known.is_declared()
+                && known.watermark == UNKNOWN
+                && due <= self.state.inputs[known.port].newest;
             if known.watermark < due
-                && due < since
-                && is_slow
+                && (is_unheard || (due < since && is_slow))
                 && (is_silent_input || !known.id.is_local())
                 && known.id.producer != STORE
             {
@@ -583,6 +615,7 @@ impl Watermarks {
                 root: known.root,
                 key: known.key.clone(),
                 since: known.advanced_at,
+                has_published: !known.is_declared(),
                 age: known.age.filter(|_| is_idle),
             }
         };

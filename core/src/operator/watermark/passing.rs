@@ -4,8 +4,7 @@
 //! minimum of all origins. It is the origin of the results of shared keys, and stands for the origins without results.
 //! It ends when all origins have ended and nothing is due, and begins again with the next origin.
 
-use std::collections::BTreeSet;
-
+use super::declared::{self, DECLARED};
 use super::{Arrival, Beat, NOTHING, PORTS, UNKNOWN, WAIT_MAX, Watermarks};
 use crate::event::Tag;
 use crate::operator::keyed::Key;
@@ -38,6 +37,7 @@ impl Watermarks {
     pub(super) fn output_id(&self, port: usize, id: OriginId) -> OriginId {
         match self.stage {
             0 => id,
+            _ if id.name == DECLARED => id,
             stage => id.behind(stage.wrapping_add(port as u64)),
         }
     }
@@ -118,7 +118,7 @@ impl Watermarks {
     }
 
     /// Return the earliest time that a result may have after a watermark.
-    fn reached(&self, watermark: i64) -> i64 {
+    pub(super) fn reached(&self, watermark: i64) -> i64 {
         match watermark {
             UNKNOWN => UNKNOWN,
             _ => watermark.saturating_sub(self.clock.delay).saturating_add(1),
@@ -260,7 +260,7 @@ impl Watermarks {
     /// Whether it has had origins, none of them counts any more, and no result is due soon, as that of a wrong date is not.
     #[inline]
     fn is_exhausted(&self) -> bool {
-        self.slowest.iter().all(BTreeSet::is_empty)
+        self.is_free()
             && self.state.inputs[0].has_begun
             && self.held_at(0) >= self.now.saturating_add(WAIT_MAX)
             && self.overdue(self.now.saturating_add(WAIT_MAX)).is_none()
@@ -319,9 +319,13 @@ impl Watermarks {
             }
         }
         while let Some((_, id)) = self.ended.pop_first() {
-            self.tell(id, News::Ended, out);
+            let news = match id.name {
+                DECLARED => declared::ended(),
+                _ => News::Ended,
+            };
+            self.tell(id, news, out);
         }
-        if std::mem::take(&mut self.has_tick) && self.slowest.iter().all(BTreeSet::is_empty) {
+        if std::mem::take(&mut self.has_tick) && self.is_free() {
             self.tell(OriginId::local(TICK), News::Ended, out);
         }
         if let Some((writer, time, max_age)) = self.clock_report.take() {

@@ -111,6 +111,9 @@ impl Watermarks {
             News::Clock { time, max_age } => self.take_clock(writer, time, max_age, out),
             News::Backlog(time) => self.begin_backlog(writer, time, out),
             News::CaughtUp(time) => self.end_backlog(writer, time, out),
+            News::Declared { time, wait, root } => {
+                self.take_declared(writer, time, wait, root, out);
+            }
             News::Retired(time) => self.retire(writer, time, out),
             News::WaitsLess(ns) => self.lower_wait(writer, ns, out),
             News::Waits(_) | News::Stored(_) => {
@@ -172,6 +175,9 @@ impl Watermarks {
         };
         let before = known.clock.replace((time, max_age));
         let (port, own) = (writer.0, writer.1.origin(0));
+        if !matches!(max_age, MaxAge::Declared(_)) {
+            self.end_declared(writer);
+        }
         let is_named =
             |known: &OriginTime| !known.is_derived && (1..BACKLOG).contains(&known.id.name);
         if let MaxAge::Declared(age) = max_age {
@@ -348,7 +354,8 @@ impl Watermarks {
     /// Return the time from which a writer may have events that have not arrived. None if it has none.
     pub(super) fn unproven_since(&self, writer: Writer) -> Option<i64> {
         let is_running = self.writers.get(&writer).is_some_and(|it| !it.has_stopped);
-        let counts = self.origins_of(writer).any(|(_, it)| it.indexed.is_some());
+        let counts =
+            (self.origins_of(writer)).any(|(_, it)| it.indexed.is_some() && !it.is_declared());
         (is_running && counts).then(|| self.after_watermark(writer))
     }
 
@@ -396,6 +403,7 @@ impl Watermarks {
         };
         !(is_pending || known.is_merged() || known.id == OriginId::default())
             && known.watermark < until.saturating_sub(known.idle_max(wait))
+            && (known.paused.is_none() || self.holder_of(known).is_none())
     }
 
     /// Give up the writers that have been silent for too long, and end the idle origins of the others.
@@ -424,6 +432,14 @@ impl Watermarks {
             let mut has_idle = false;
             next = next.min(ends_at);
             for (number, known) in self.origins_of(writer) {
+                if known.is_declared() {
+                    if known.renewed_at <= now {
+                        idle.push(number);
+                    } else {
+                        next = next.min(known.renewed_at);
+                    }
+                    continue;
+                }
                 match (known.advanced_at.max(known.renewed_at)).saturating_add(known.idle_max(wait))
                 {
                     at if at > now => next = next.min(at),

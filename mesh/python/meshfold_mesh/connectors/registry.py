@@ -87,6 +87,9 @@ class ConnectorRegistry:
             self._trust.secrecy.require(owned)
         shares = [self._durable_share(output) for output in (route, *sides)]
         election = self._election(election_of(options.name)) if options.failover else None
+        if options.failover:
+            # Only the node that runs the source counts.
+            shares[0].withdraw_writer()
         committer = self._routes.committer
         known_keys = (run.route_keys for run in self._runs.values() if run.route.address == route.address)
         may_repeat = source.replays and not route.local

@@ -24,7 +24,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import iterate_in
 from meshfold_mesh.base.shutdown import listed
-from meshfold_mesh.live import Bridge, Publisher
+from meshfold_mesh.live import Bridge
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.log.disk.committer import Committer
@@ -127,7 +127,7 @@ class DurableRoutes:
         *,
         express: bool,
         fence: Fence | None,
-    ) -> Publisher:
+    ) -> DurablePublisher:
         """Share a route, or return its open bridge. See `Node.share`."""
         known = self._shares.get(route.address)
         if known is not None and known.state != "closed":
@@ -401,7 +401,10 @@ class DurableRoutes:
         :raises WiringError: if this process does not own the node's folder
         """
         self.require_folder(route)
-        if route.latest and self.shared(route.address) is None:
+        if (shared := self.shared(route.address)) is not None:
+            # These batches have other producers, so they would not end the wait for this node's first event.
+            shared.withdraw_writer()
+        elif route.latest:
             # That bridge writes the snapshots.
             self.share(route, options, None, express=False, fence=None)
         return RouteWriter(

@@ -418,6 +418,9 @@ class Node:
         See `Publisher.reached`. The route declares whether its events are stored, and for how long. If this
         node declares the route as live but the mesh stores it, `meshfold status` reports a problem.
 
+        On a route with `retention`, results that several writers share wait for this node's first event: for
+        one minute after it has first shared the route, and while it is offline within its `offline_max`.
+
         :param express: send each event immediately. By default, events that follow a frame within 1 ms are
             batched
         :param fence: for a request route, accept writes only with the fencing token of the current leader
@@ -451,6 +454,7 @@ class Node:
             grace=grace,
             outbox_bytes=outbox_bytes,
             token=token,
+            declares_writer=True,
         )
 
     def store_payload(self, event: Event[Any], timeout: Duration = 30.0) -> Reply[None]:

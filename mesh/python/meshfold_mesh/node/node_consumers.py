@@ -162,7 +162,7 @@ class NodeConsumers:
                 me=session.me,
                 trust=session.trust,
                 scope=session.scope,
-                share=self._routes.ensure_shared,
+                share=partial(self._routes.ensure_shared, declares_writer=True),
                 read=partial(self._routes.ensure_read, session=session),
                 check=session.presence.inputs,
                 store=session.store,

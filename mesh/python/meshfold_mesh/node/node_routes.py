@@ -66,8 +66,12 @@ class NodeRoutes:
         grace: Duration | None = None,
         outbox_bytes: int | None = None,
         token: Token | None = None,
+        declares_writer: bool = False,
     ) -> Publisher:
-        """See `Node.share`."""
+        """See `Node.share`.
+
+        :param declares_writer: whether results wait for the first event
+        """
         grace = None if grace is None else to_seconds(grace, "grace")
         options = None
         if check_route(r).is_durable or outbox_bytes is not None or token is not None:
@@ -84,15 +88,17 @@ class NodeRoutes:
                 return session.bridge_factory.share(r, express, fence, flow)
             session.presence.hints.sharing_durably(r)
             publisher = session.store.routes.share(r, options, flow, express=express, fence=fence)
+            if declares_writer:
+                publisher.declare_writer()
             self._lifecycle.devices.publish_state(r)
             return publisher
 
         return self._lifecycle.declare(f"the bridge of {r.text}", start)
 
-    def ensure_shared(self, r: Route[Any]) -> Publisher:
+    def ensure_shared(self, r: Route[Any], *, declares_writer: bool = False) -> Publisher:
         """Return the publisher of a route, and share the route with default options if it has none."""
         with self._lock:
-            return self._lifecycle.running().shared(r) or self.share(r)
+            return self._lifecycle.running().shared(r) or self.share(r, declares_writer=declares_writer)
 
     def publish(
         self, r: Route[T], value: T, until: Level | None, timeout: Duration, envelope: Envelope

@@ -23,6 +23,7 @@ from meshfold_mesh.protocol.waiting import (
     ORIGINS_NAMED_MAX,
     ORIGINS_SHOWN_MAX,
     SINCE_MS_MAX,
+    DeclaredOrigin,
     WaitingOrigin,
     waiting_problem,
 )
@@ -47,6 +48,7 @@ class _Origin(NamedTuple):
     key: str | None
     #: its last advance
     since_ns: int
+    has_published: bool
     age_ns: int | None
 
 
@@ -66,15 +68,13 @@ class WaitingOrigins:
 
         The longest wait is first. If there are many, the nodes that are online precede the others.
 
-        :param except_of: the names of producers to omit
+        :param except_of: the names of producers to omit if they have published
         """
         earliest: dict[tuple[str, bytes, bytes], _Origin] = {}
         listed = (origin for graph in graphs for origin in self._list(graph))
         for origin in sorted(listed, key=attrgetter("since_ns")):
             earliest.setdefault((origin.route, origin.producer, origin.root), origin)
-        slowest = [
-            origin for origin in earliest.values() if (self._name_of(origin.root) or "") not in except_of
-        ]
+        slowest = [origin for origin in earliest.values() if not self._is_omitted(origin, except_of)]
         # Offline nodes wait longest, and would hide one that is online and stuck.
         if len(slowest) > ORIGINS_NAMED_MAX:
             online = {member.tag for member in (await self._members()).living}
@@ -84,12 +84,16 @@ class WaitingOrigins:
                 return named
         return []
 
+    def _is_omitted(self, origin: _Origin, except_of: Container[str]) -> bool:
+        return origin.has_published and (self._name_of(origin.root) or "") in except_of
+
     async def _named(self, slowest: list[_Origin], except_of: Container[str]) -> list[WaitingOrigin]:
         producers = dict.fromkeys(tag for origin in slowest for tag in (origin.producer, origin.root))
         if unknown := [producer for producer in producers if self._name_of(producer) is None]:
             await all_of(map(self._look_up, unknown))
+        shown = (origin for origin in slowest if not self._is_omitted(origin, except_of))
         return [
-            WaitingOrigin(
+            (WaitingOrigin if has_published else DeclaredOrigin)(
                 self._name_of(producer) or producer.hex(),
                 route,
                 key and key[:KEY_CHARS_MAX],
@@ -97,14 +101,13 @@ class WaitingOrigins:
                 None if age_ns is None else max(0, min(age_ns // 10**6, SINCE_MS_MAX)),
                 None if root == producer else self._name_of(root) or root.hex(),
             )
-            for route, producer, root, key, since_ns, age_ns in slowest
-            if (self._name_of(root) or "") not in except_of
+            for route, producer, root, key, since_ns, has_published, age_ns in shown
         ]
 
     async def problems(self, graphs: Iterable[Graph]) -> list[Problem]:
         """Return a warning for each consumer that waits, and one for the node's own graph.
 
-        A node that is offline within its `offline_max` causes none.
+        A node that is offline within its `offline_max` causes none, unless it has never published.
         """
         waiting: dict[str | None, list[Graph]] = {}
         for graph in filter(self._list, graphs):

@@ -17,6 +17,7 @@ __all__ = (
     "ORIGINS_NAMED_MAX",
     "ORIGINS_SHOWN_MAX",
     "SINCE_MS_MAX",
+    "DeclaredOrigin",
     "WaitingOrigin",
     "waiting_problem",
 )
@@ -61,6 +62,15 @@ class WaitingOrigin(Record, frozen=True):
         return f"{key}{self.producer} on {self.route} since {since:%Y-%m-%d %H:%M} UTC{cause}"
 
 
+class DeclaredOrigin(WaitingOrigin, frozen=True):
+    """One whose writer has only declared its route. Other nodes receive it as a `WaitingOrigin`."""
+
+    @property
+    def text(self) -> str:
+        """See `WaitingOrigin.text`."""
+        return f"the first event of {super().text}"
+
+
 def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOrigin]) -> Problem:
     """Return the warning about some origins.
 
@@ -92,6 +102,12 @@ def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOr
             f' max_age="{limit_s}s" for {idle[0].route} or its source'
         )
         fix = advice if len(idle) == len(origins) else f"{advice}. For the others: {fix}"
+    if declared := sum(isinstance(origin, DeclaredOrigin) for origin in origins):
+        advice = (
+            "results wait for a first event for one minute, and while its node is offline within its"
+            " `offline_max`. If that node is gone for good, run `meshfold node retire NAME` at its site"
+        )
+        fix = advice if declared == len(origins) else f"{advice}. For the others: {fix}"
     if any(origin.producer == NO_PRODUCER for origin in origins):
         advice = "publish an event on that input; without one, results wait for eight days"
         fix = advice if len(origins) == 1 else f"{advice}. For the others: {fix}"

@@ -197,7 +197,8 @@ class Rewinder:
         """See `Rewind.awaited`."""
         passed = self._passed
         addresses = {parse_address(address).tag: address for address in passed.first_keys}
-        waiting = {(row[0], row[1]) for row in waiting_origins(self._state.graph, END_OF_TIME_NS)}
+        origins = waiting_origins(self._state.graph, END_OF_TIME_NS)
+        waiting = {(tag, producer) for tag, producer, *_, has_published, _ in origins if has_published}
         return [
             (addresses[tag], producer)
             for tag, producer in sorted(waiting)

@@ -43,7 +43,9 @@ async def _load_tasks(rows: LocalRows) -> list[tuple[bytes, bytes]]:
 async def _sends_early(rows: LocalRows) -> bool:
     """Return whether an outbox has other writers than sources, and tasks without failover."""
     if rows.is_shared:
-        return not all(writer.source for writer in (await load_writers(rows.store, rows.name)).writers)
+        writers = (await load_writers(rows.store, rows.name)).writers
+        # Before its first events, it only has declarations.
+        return not (writers and all(writer.source for writer in writers))
     tasks = await _load_tasks(rows)
     return not tasks or any(group for _, group in tasks)
 

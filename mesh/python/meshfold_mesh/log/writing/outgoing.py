@@ -135,6 +135,14 @@ class DurablePublisher(Publisher):
         committer.outputs.append(self)
         self._storing.spawn_threadsafe("starting", partial(self._begin, earlier, keyring, refusals))
 
+    def declare_writer(self) -> None:
+        """See `ProgressReporter.declare`. Thread-safe."""
+        self._scope.call_soon_threadsafe(self.reporter.declare)
+
+    def withdraw_writer(self) -> None:
+        """See `ProgressReporter.withdraw`. Thread-safe."""
+        self._scope.call_soon_threadsafe(self.reporter.withdraw)
+
     def _on_ready(self) -> None:
         # Called in the publisher's thread.
         if not self._has_begun or not is_running_loop(self._scope.loop):
@@ -230,7 +238,8 @@ class DurablePublisher(Publisher):
 
         Without the voters it records events, although it cannot know whether they will accept the route.
         """
-        return self._sender.started or not self._log.policy_sync.hears_voters
+        is_declared = self._sender.started and self.outbox.sent >= self.reporter.declared_row
+        return is_declared or not self._log.policy_sync.hears_voters
 
     async def _each_round(self) -> None:
         if self.outbox.receipts:

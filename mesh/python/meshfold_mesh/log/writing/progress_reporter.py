@@ -16,8 +16,8 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable
-from itertools import starmap
-from typing import Final
+from itertools import chain, starmap
+from typing import Final, Literal
 
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import MeshfoldError
@@ -26,6 +26,7 @@ from meshfold_core.model.route import UNBOUNDED_NS
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.writing.clock_steps import SMALL_STEP_NS, ClockSteps
+from meshfold_mesh.log.writing.declared_writers import DeclaredWriters
 from meshfold_mesh.log.writing.downtimes import Downtimes
 from meshfold_mesh.log.writing.outage import outage_reports
 from meshfold_mesh.log.writing.report_schedule import INTERVAL_S_MAX, QUIET_S, ReportSchedule
@@ -90,6 +91,11 @@ class ProgressReporter:
         self._now = committer.scope.loop.time
         self._saved = SavedWriters()
         self.downtimes = Downtimes(committer, self._outbox.rows.name)
+        self._declared = DeclaredWriters(me, committer, self._outbox.rows.name, self._now)
+        #: the sources for which `declare` or `withdraw` was called last, until the outbox takes reports
+        self._requests: dict[int, Literal["declare", "withdraw"]] = {}
+        #: the row with the last declaration of this run
+        self.declared_row = 0
         #: by source
         self._clocks: dict[int, WriterClock] = {}
         self._running: dict[int, Lag] = {}
@@ -110,13 +116,14 @@ class ProgressReporter:
     @property
     def is_active(self) -> bool:
         """Whether the route has writers."""
-        return bool(self._clocks)
+        return bool(self._clocks or self._declared.schedules or self._requests)
 
     async def load(self) -> None:
         """Load the writers of the last run. It raises the errors of `LocalStore`."""
         self._steps = ClockSteps(self._me.clock)
         self._saved = await load_writers(self._committer.store, self._outbox.rows.name)
         await self.downtimes.load()
+        await self._declared.load()
         self._clocks = {
             saved.source: WriterClock(ReportSchedule(self._now(), self._linger_s), saved)
             for saved in self._saved.writers
@@ -131,6 +138,35 @@ class ProgressReporter:
         for clock in self._clocks.values():
             clock.last_ns = self._steps.unordered_until_ns
         self._record_correction(self._outbox.last)
+        self._declared.resume()
+        self._take_requests()
+
+    def declare(self, source: int = 0) -> None:
+        """Let results wait for the first event of a source. The source 0 stands for any on this node."""
+        self._request(source, "declare")
+
+    def withdraw(self) -> None:
+        """Undo `declare` for the source 0, because another producer writes the route in its place."""
+        self._request(0, "withdraw")
+
+    def _request(self, source: int, request: Literal["declare", "withdraw"]) -> None:
+        if self._writer.route.has_history:
+            self._requests[source] = request
+            self._take_requests()
+            self._outbox.notify()
+
+    def _take_requests(self) -> None:
+        writer = self._writer
+        if not (self._outbox.is_open and writer.can_seal) or self._has_pending():
+            return
+        while self._requests:
+            source, request = self._requests.popitem()
+            has_begun = source in self._clocks if source else bool(self._clocks)
+            if request == "withdraw":
+                self._declared.withdraw(source)
+            elif not has_begun and (report := self._declared.declare(source)) is not None:
+                writer.add_report(report.encode())
+                self.declared_row = self._outbox.last
 
     def _record_correction(self, last_row: int) -> None:
         if (time_ns := self._steps.take_correction()) is not None:
@@ -144,6 +180,7 @@ class ProgressReporter:
     def add_source(self, source: int, lag: Lag) -> None:
         """Report the clock of a running source only as far as it has read."""
         self._running[source] = lag
+        self.declare(source)
 
     def remove_source(self, source: int) -> None:
         """Record that a source has stopped."""
@@ -170,6 +207,7 @@ class ProgressReporter:
         saved = SavedWriter(writer.source, is_stamped, age_ns, writer.replays, writer.has_positions)
         if (clock := self._clocks.get(writer.source)) is not None and clock.saved == saved:
             return clock
+        self._declared.record_first_event(writer.source)
         clock = self._clocks[writer.source] = WriterClock(ReportSchedule(self._now(), self._linger_s), saved)
         if len(self._clocks) > WRITERS_MAX:
             del self._clocks[next(other for other in self._clocks if other and other not in self._running)]
@@ -218,15 +256,20 @@ class ProgressReporter:
 
     def _left_s(self) -> float:
         """Return the seconds until a report is due."""
-        if self._is_postponed and self._writer.is_idle:
+        if self._requests or (self._is_postponed and self._writer.is_idle):
             return 0.0
-        return min(starmap(self._due_s, self._clocks.items()), default=math.inf) - self._now()
+        declared = (schedule.due_s for schedule in self._declared.schedules.values())
+        return (
+            min(chain(starmap(self._due_s, self._clocks.items()), declared), default=math.inf) - self._now()
+        )
 
     async def run(self) -> None:
         """Write reports, and return when the route has none any more."""
         while self.is_active:
             if self._writer.sender.is_purged:
                 self._clocks.clear()
+                self._requests.clear()
+                self._declared.forget()
                 self._save()
             elif (left_s := self._left_s()) > QUIET_S + RETRY_S / 100:
                 await self._wait(min(left_s, INTERVAL_S_MAX))
@@ -240,11 +283,15 @@ class ProgressReporter:
     async def _wait(self, timeout_s: float) -> None:
         outbox = self._outbox
         last = outbox.last
+        declared = dict(self._declared.schedules)
+
+        def has_changed() -> bool:
+            is_requested = bool(self._requests) or declared != self._declared.schedules
+            return outbox.last > last or is_requested or (self._is_postponed and self._writer.is_idle)
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await outbox.until(
-                    lambda: outbox.last > last or (self._is_postponed and self._writer.is_idle)
-                )
+                await outbox.until(has_changed)
                 await asyncio.sleep(RETRY_S)
 
     async def _count(self) -> None:
@@ -270,21 +317,27 @@ class ProgressReporter:
         writer = self._writer
         if self._left_s() > within_s or self._has_pending():
             return False
+        self._take_requests()
         now_s = self._now()
         lags = self._lags()
         schedules = {self._clocks[source].schedule: now_s - lag_s for source, lag_s in lags.items()}
+        declared = self._declared.reporting(within_s)
+        schedules |= {self._declared.schedules[source]: now_s for source in declared}
         is_due = any(schedule.due_s <= time_s + within_s for schedule, time_s in schedules.items())
-        if not (is_due or (lags and self._is_postponed and writer.is_idle)):
+        if not (is_due or (schedules and self._is_postponed and writer.is_idle)):
             return False
         for schedule, time_s in schedules.items():
             self._has_news |= schedule.record_report(time_s)
         report = self._report(lags)
+        self._declared.add_to(report, declared, self._steps.now_ns - MARGIN_NS)
         is_wanted = self._is_wanted(max(schedule.quiet_since_s for schedule in schedules))
         follows_events = self._has_news and (writer.is_sending or now_s >= self._stored_at + INTERVAL_S)
         self._is_postponed = False
         if is_wanted and writer.can_seal and (writer.is_idle or follows_events):
             # A link must not drop the last report of a source in favour of one that lacks it.
-            writer.add_report(report.encode(), is_replaceable=lags.keys() >= self._stored_sources)
+            is_replaceable = bool(lags) and lags.keys() >= self._stored_sources
+            writer.add_report(report.encode(), is_replaceable=is_replaceable)
+            self._declared.record_stored(declared)
             self._stored_at = now_s
             self._stored_sources = set(lags)
             self._has_news = False
@@ -320,7 +373,7 @@ class ProgressReporter:
         outbox = self._outbox
         is_expected_back = self._me.reporting.offline_max_ms or self.catching_up or self._has_pending()
         if (
-            self.is_active
+            self._clocks
             and writer.is_idle
             and writer.can_seal
             and not (is_expected_back or writer.sender.is_purged)

@@ -131,6 +131,10 @@ class PipelineRunner:
             [route for route in inputs if not route.latest],
             [route for route in outputs if not route.has_history],
         )
+        for route in outputs:
+            # With failover, its tasks may never run here.
+            if (shared := self._store.shared(route.address)) is not None:
+                shared.withdraw_writer()
         for port in tasks[0].remote_ports:
             if port.is_output and not port.route.is_durable:
                 withhold_retained(self._share(port.route))

@@ -66,7 +66,10 @@ class ExpiredWriters:
         if is_mirror(address):
             return _of_mirror(usage)
         expired = [
-            (last.time_ns, tag) for tag, last in usage.last_entries.items() if tag not in usage.extents
+            (last.time_ns, tag)
+            for tag, last in usage.last_entries.items()
+            # A node that has only declared the route leaves no gap.
+            if tag not in usage.extents and (tag in usage.events_ns or self._producers(address, tag) != [tag])
         ]
         writers: list[ExpiredWriter] = []
         for _, tag in heapq.nlargest(EXPIRED_WRITERS_MAX, expired):
