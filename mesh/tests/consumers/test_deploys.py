@@ -218,3 +218,35 @@ async def test_status_shows_the_progress_of_a_rebuild(plant: Plant) -> None:
     )
     await plant.mesh.advance(10)
     assert "3 of 5 events are replayed" in str(await plant.mesh.status())
+
+
+async def test_a_rewind_with_a_new_site_taints_nothing(plant: Plant) -> None:
+    def version(*others: Route[int]) -> Declare:
+        def build(graph: mf.Graph) -> None:
+            for route in (NUMBERS, *others) if others else ():
+                graph.pipe(route).into(BOTH)
+            pipe = graph.pipe(BOTH if others else NUMBERS)
+            joined = pipe.lookup_join(FACTORS, lambda number, factor: number * factor)
+            joined.window(width="1h", aggregate=mf.sum_()).map(int).into(RESULTS)
+
+        return lambda node: node.pipeline("sums")(build)
+
+    mesh = plant.mesh
+    await publish(plant, (FACTORS, 0, 10))
+    await plant.workers(version())
+    await publish(plant, (NUMBERS, 10, 1), (NUMBERS, 70, 2), (NUMBERS, 130, 4))
+    site = await mesh.add_site("north")
+    remote = mf.route("depot/line/numbers", int, retention="7d")
+    depot = await site.start("depot")
+    await mesh.link(site, back=["depot/>"])
+    for minute in (20, 80, 140):
+        await depot.publish(remote, 100, key="a", time=START_NS + minute * 60 * 10**9)
+    await mesh.advance(10)
+    await plant.deploy(version(remote.at_site("north")))
+    await mesh.advance(10)
+    await mesh.command("consumer rewind sums --yes")
+    await mesh.advance(20)
+    results = await plant.source.history(RESULTS)
+    assert [event.value for event in results if not event.provisional] == [1010, 1020]
+    assert not [event for event in results if "STATE_PARTIAL" in event.taints]
+    assert not results.gaps
