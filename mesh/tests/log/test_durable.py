@@ -272,9 +272,10 @@ async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_tim
             "meshfold_mesh.log.disk.write_ahead_log.WriteAheadLog.is_fresh",
             property(lambda _: not disk.wait(WAIT_S)),
         )
+        declared = shared.counters["entries"]
         hub.graph.publish(own, 1)
         patient = shared.reached("broker", WAIT_S)
-        await eventually(lambda: shared.counters["entries"])
+        await eventually(lambda: shared.counters["entries"] > declared)
         for reply in (shared.reached("broker", 0.02), shared.reached("local", 0.01)):
             with pytest.raises(TransportTimeout, match="wait for the disk"):
                 await reply

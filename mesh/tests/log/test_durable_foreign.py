@@ -128,7 +128,10 @@ async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
 
 
 @pytest.mark.real_server("what the server does with hostile messages")
-async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_it(mesh: LocalMesh) -> None:
+async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_it(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disable_clock_reports(monkeypatch)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS).ready(WAIT_S)
         await api(hub, "UPDATE", **(await api(hub, "INFO"))["config"] | {"max_bytes": MIB})

@@ -26,11 +26,12 @@ async def test_a_route_with_a_linger_is_stored_in_few_entries_beside_a_prompt_on
 ) -> None:
     tank, office = await simulated_mesh.start("tank", "office")
     shared = await tank.share(LINGERING).ready(WAIT_S)
+    declared = shared.counters["entries"]
     for number in range(25):
         await tank.publish(LINGERING, number)
         await tank.publish(LEVEL, number)
         await asyncio.sleep(1)
-    assert shared.counters["entries"] == 2 and shared.counters["pending"] > 0
+    assert shared.counters["entries"] - declared == 2 and shared.counters["pending"] > 0
     await tank.publish(LINGERING, 25, until="broker", timeout="1s")
     await tank.publish(LINGERING, 26)
     await simulated_mesh.stop(tank)
@@ -45,11 +46,12 @@ async def test_only_a_busy_route_lingers(
 ) -> None:
     tank = await simulated_mesh.start("tank")
     shared = await tank.share(LEVEL).ready(WAIT_S)
+    declared = shared.counters["entries"]
     for number in range(200):
         tank.graph.publish(LEVEL, number)
         await asyncio.sleep(pause_s)
     await shared.reached("broker", WAIT_S)
-    assert entries_max // 2 < shared.counters["entries"] <= entries_max
+    assert entries_max // 2 < shared.counters["entries"] - declared <= entries_max
 
 
 async def test_delayed_results_of_a_pipeline_share_a_frame_and_survive_a_kill(

@@ -30,6 +30,7 @@ COUNTS = route("edge", "line", "counts", schema=Schema.int(), retention="7d")
 def only_written_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes add no reports to those of `write`."""
     monkeypatch.setattr(ProgressReporter, "report_if_due", lambda *_: False)
+    monkeypatch.setattr(ProgressReporter, "declare", lambda *_: None)
     monkeypatch.setattr(Announcements, "_producers", lambda _: [])
 
 

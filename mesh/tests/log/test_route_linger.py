@@ -22,10 +22,11 @@ LINGERING: Route[Any] = COUNTS.with_options(linger="1m")
 async def test_the_events_of_a_minute_share_one_entry(simulated_mesh: SimulatedMesh) -> None:
     edge = await simulated_mesh.start("edge")
     shared = await edge.share(LINGERING).ready()
+    declared = shared.counters["entries"]
     for number in range(150):
         edge.graph.publish(LINGERING, number)
         await asyncio.sleep(1.001)
-    assert (shared.counters["entries"], shared.counters["pending"]) == (2, 30)
+    assert (shared.counters["entries"] - declared, shared.counters["pending"]) == (2, 30)
     await shared.close()
     reader = await simulated_mesh.start("reader")
     events = collect(reader)

@@ -104,7 +104,7 @@ async def test_the_reports_of_a_busy_writer_need_no_entries_of_their_own(
     for pause_s in [1.03] * 7 + [0.97] * 7:
         await simulated_mesh.advance(pause_s)
         await edge.publish(LITRES, 1, time=time.time_ns(), until="broker")
-    batches = await read(office, ReaderOffset(), LITRES, own=False)
+    _declaration, *batches = await read(office, ReaderOffset(), LITRES, own=False)
     reports = {batch.seq for batch in batches if batch.is_progress}
     assert len(reports) >= 2
     assert reports <= {batch.seq for batch in batches if batch.count}

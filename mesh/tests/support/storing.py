@@ -51,6 +51,7 @@ def consume(
 def disable_clock_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let quiet writers add nothing to the store, so that a test can count its messages."""
     monkeypatch.setattr(ProgressReporter, "report_if_due", lambda *_: False)
+    monkeypatch.setattr(ProgressReporter, "declare", lambda *_: None)
 
 
 def values(events: Iterable[Event[Any]]) -> list[Any]:

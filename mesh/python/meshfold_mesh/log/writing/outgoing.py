@@ -181,7 +181,14 @@ class DurablePublisher(Publisher):
         if self.route.has_history:
             self._storing.spawn("reporting progress", self._report_progress())
         await self.outbox.until(lambda: self._is_ready() or self.writer.refusal)
-        self._show_state()
+        if self._sender.started and not self.writer.refusal:
+            # Readers then know the writer. A store that takes no declaration is reported with the next round.
+            await self.outbox.until(
+                lambda: self.outbox.sent >= self.reporter.declared_row or self._sender.error
+            )
+            self._recover()
+        else:
+            self._show_state()
 
     async def _add_snapshot(self, parts: list[list[bytes]]) -> None:
         # Its rows must not reach the disk before those that a source holds back.
@@ -238,8 +245,7 @@ class DurablePublisher(Publisher):
 
         Without the voters it records events, although it cannot know whether they will accept the route.
         """
-        is_declared = self._sender.started and self.outbox.sent >= self.reporter.declared_row
-        return is_declared or not self._log.policy_sync.hears_voters
+        return self._sender.started or not self._log.policy_sync.hears_voters
 
     async def _each_round(self) -> None:
         if self.outbox.receipts:
