@@ -40,12 +40,17 @@ async def _load_tasks(rows: LocalRows) -> list[tuple[bytes, bytes]]:
     return _TASKS.decode(saved) if saved else []
 
 
+async def _was_written(rows: LocalRows) -> bool:
+    """Return whether earlier runs have added more to an outbox than the declarations of writers."""
+    if not (rows.last_at_start and rows.is_shared):
+        return bool(rows.last_at_start)
+    return bool((await load_writers(rows.store, rows.name)).writers)
+
+
 async def _sends_early(rows: LocalRows) -> bool:
     """Return whether an outbox has other writers than sources, and tasks without failover."""
     if rows.is_shared:
-        writers = (await load_writers(rows.store, rows.name)).writers
-        # Before its first events, it only has declarations.
-        return not (writers and all(writer.source for writer in writers))
+        return not all(writer.source for writer in (await load_writers(rows.store, rows.name)).writers)
     tasks = await _load_tasks(rows)
     return not tasks or any(group for _, group in tasks)
 
@@ -91,7 +96,7 @@ class Announcements:
         outboxes = self._log.outboxes
         await poll_until(lambda: not outboxes.is_loading)
         of_route = [own for own in outboxes.readable if own.address == rows.address and not own.is_local]
-        early = [await _sends_early(own) for own in of_route if own.last_at_start]
+        early = [await _sends_early(own) for own in of_route if await _was_written(own)]
         await restores.check(of_route, declared, sends_early=any(early) or not early)
         await self.apply_check()
 
