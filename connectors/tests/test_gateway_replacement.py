@@ -307,6 +307,8 @@ async def test_totals_do_not_wait_for_a_backlog_that_a_restore_has_lost(
     mesh = simulated_mesh
     store = Store(mesh, tmp_path)
     await store.start()
+    # The reports about its declarations are no backlog, so they must precede the patch below.
+    await mesh.advance(10)
     totals: list[int] = []
     rows = store.office.graph.pipe(ROWS).key_by(lambda _: "all")
     rows.window(width="5s", aggregate=mf.count()).results("final").observe(totals.append)
