@@ -404,7 +404,7 @@ async def test_a_poller_has_a_gap_only_if_it_was_restored(
     await store.measure(range(14, 16))
     rows = await store.rows("east")
     assert [(end, is_partial) for end, _, _, is_partial in rows] == [(5, False), (10, False), (15, restores)]
-    assert bool(await store.gaps(ROWS)) == restores
+    assert any(gap.cause != "not_measured" for gap in await store.gaps(ROWS)) == restores
 
 
 async def test_a_time_alone_drops_no_reading(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
