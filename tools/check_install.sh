@@ -30,7 +30,7 @@ assert_type(Network(mf.Graph(), "kiln"), Network)
 
 
 def graph_of(node: mf.Node) -> None:
-    assert_type(node.graph, mf.Graph)
+    assert_type(node.bridge.graph, mf.Graph)
 PY
 "$place/venv/bin/python" typed.py
 "$root/.venv/bin/python" -m mypy --strict --python-executable "$place/venv/bin/python" typed.py

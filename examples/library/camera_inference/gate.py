@@ -19,7 +19,7 @@ class Announce(Actor):
     count = Out(int)
 
     def __init__(self, node: mf.Node) -> None:
-        self.payloads = node.graph.payloads
+        self.payloads = node.bridge.graph.payloads
 
     def run(self, tick: Tick[None]) -> None:
         labels = ["motion"] if tick[self.motion].moving else []
@@ -34,7 +34,7 @@ def camera(node: mf.Node, source: str) -> Network:
         if url.scheme
         else Effects(files=[source], devices=[source])
     )
-    net = Network(node.graph, "gate", effects=effects)
+    net = Network(node.bridge.graph, "gate", effects=effects)
     net.add("camera", template("video.camera", source=source))
     net.add("motion", template("vision.motion", share=0.1))
     net.add("announce", Announce(node))

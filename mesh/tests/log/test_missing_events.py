@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: str = "7d") -> Publisher:
     edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS.with_options(retention=retention))
+    bridge = edge.bridge.share(COUNTS.with_options(retention=retention))
     for number in numbers:
         await store(edge, bridge, [number])
     return bridge
@@ -95,7 +95,7 @@ async def test_expired_events_that_a_restarted_producer_stores_again_are_not_mis
 async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(COUNTS.with_options(retention="1m"))
+    shared = edge.bridge.share(COUNTS.with_options(retention="1m"))
     await store(edge, shared, range(5))
     await mesh.advance(90)
     await store(edge, shared, [5])
@@ -165,7 +165,7 @@ async def test_an_appended_run_that_returns_after_its_loss_was_accepted_is_no_du
     runs = RUNS_MAX + 3
     ends: list[int] = []
     for number in range(runs):
-        await (await mesh.restart("edge")).append(COUNTS, [(number, {})])
+        await (await mesh.restart("edge")).bridge.append(COUNTS, [(number, {})])
         await mesh.stop("edge")
         ends += [stream.last_seq for stream in disk_of(mesh).streams.values()]
     (stream,) = disk_of(mesh).streams.values()
@@ -176,7 +176,7 @@ async def test_an_appended_run_that_returns_after_its_loss_was_accepted_is_no_du
     events: list[Event[Any]] = []
     consume(office, events)
     await mesh.until(lambda: len(events) == runs - 1)
-    await (await mesh.start("edge")).append(COUNTS, [(runs, {})])
+    await (await mesh.start("edge")).bridge.append(COUNTS, [(runs, {})])
     await mesh.until(lambda: len(events) > runs)
     assert sorted(values(events)) == list(range(runs + 1))
 

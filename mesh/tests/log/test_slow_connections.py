@@ -57,8 +57,8 @@ async def four_handlers(node: Node, got: Callable[[bytes], object]) -> None:
 
 
 async def observer(node: Node, got: Callable[[bytes], object]) -> None:
-    node.graph.observe(BLOBS[0], lambda event: got(event.value))
-    node.read(BLOBS[0])
+    node.bridge.graph.observe(BLOBS[0], lambda event: got(event.value))
+    node.bridge.read(BLOBS[0])
 
 
 def _keep(got: Callable[[bytes], object]) -> Callable[[bytes], bytes]:
@@ -112,8 +112,8 @@ async def queue(node: Node, got: Callable[[bytes], object]) -> None:
 
 
 async def stream(node: Node, got: Callable[[bytes], object]) -> None:
-    events = node.graph.stream(BLOBS[0])
-    node.read(BLOBS[0])
+    events = node.bridge.graph.stream(BLOBS[0])
+    node.bridge.read(BLOBS[0])
     async for event in events:
         got(event.value)
 
@@ -156,10 +156,10 @@ class Office:
         for number in range(size_bytes // entry_bytes):
             route = routes[number % len(routes)]
             if route.text not in self._bridges:
-                self._bridges[route.text] = self.plant.share(route)
+                self._bridges[route.text] = self.plant.bridge.share(route)
             values = [random.randbytes(EVENT_BYTES) for _ in range(entry_bytes // EVENT_BYTES)]
             self.sent.update(values)
-            self.plant.graph.publish_many(route, values)
+            self.plant.bridge.graph.publish_many(route, values)
             await self._bridges[route.text].reached("broker")
 
     @contextlib.contextmanager
@@ -277,9 +277,9 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
 
     An output is ten times as large as its input.
     """
-    bridge = office.plant.share(COUNTS)
+    bridge = office.plant.bridge.share(COUNTS)
     for first in range(0, events, 500):
-        office.plant.graph.publish_many(COUNTS, list(range(first, first + 500)))
+        office.plant.bridge.graph.publish_many(COUNTS, list(range(first, first + 500)))
         await bridge.reached("broker")
     got: set[int] = set()
 
@@ -496,7 +496,7 @@ async def test_an_outbox_with_a_backlog_uses_most_of_a_slow_connection(
     office: Office, record_property: Record, bytes_per_s: int, routes: int
 ) -> None:
     size_bytes = (40 if bytes_per_s == KBIT_256 else 20) * bytes_per_s
-    bridges = [await office.node.share(route).ready() for route in BLOBS[:routes]]
+    bridges = [await office.node.bridge.share(route).ready() for route in BLOBS[:routes]]
 
     def is_stored() -> bool:
         return not any(bridge.counters["unsent"] for bridge in bridges)
@@ -504,7 +504,7 @@ async def test_an_outbox_with_a_backlog_uses_most_of_a_slow_connection(
     with office.connection(bytes_per_s):
         office.begin()
         for number in range(size_bytes // (16 * KIB)):
-            office.node.graph.publish(BLOBS[number % routes], random.randbytes(16 * KIB))
+            office.node.bridge.graph.publish(BLOBS[number % routes], random.randbytes(16 * KIB))
             await bridges[number % routes].reached("local")
         slowest_s = await office.slowest_query_s(lambda: is_stored() or office.elapsed_s > 120)
     utilisation = size_bytes / office.elapsed_s / bytes_per_s

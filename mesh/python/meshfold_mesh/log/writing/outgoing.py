@@ -135,6 +135,14 @@ class DurablePublisher(Publisher):
         committer.outputs.append(self)
         self._storing.spawn_threadsafe("starting", partial(self._begin, earlier, keyring, refusals))
 
+    def declare_writer(self) -> None:
+        """See `ProgressReporter.declare`. Thread-safe."""
+        self._scope.call_soon_threadsafe(self.reporter.declare)
+
+    def withdraw_writer(self) -> None:
+        """See `ProgressReporter.withdraw`. Thread-safe."""
+        self._scope.call_soon_threadsafe(self.reporter.withdraw)
+
     def _on_ready(self) -> None:
         # Called in the publisher's thread.
         if not self._has_begun or not is_running_loop(self._scope.loop):
@@ -173,7 +181,14 @@ class DurablePublisher(Publisher):
         if self.route.has_history:
             self._storing.spawn("reporting progress", self._report_progress())
         await self.outbox.until(lambda: self._is_ready() or self.writer.refusal)
-        self._show_state()
+        if self._sender.started and not self.writer.refusal:
+            # Readers then know the writer. A store that takes no declaration is reported with the next round.
+            await self.outbox.until(
+                lambda: self.outbox.sent >= self.reporter.declared_row or self._sender.error
+            )
+            self._recover()
+        else:
+            self._show_state()
 
     async def _add_snapshot(self, parts: list[list[bytes]]) -> None:
         # Its rows must not reach the disk before those that a source holds back.

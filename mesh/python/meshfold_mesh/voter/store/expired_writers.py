@@ -22,7 +22,7 @@ from meshfold_security import Identity
 __all__ = ("ExpiredWriters", "record_offline_writers")
 
 #: A statement names a writer that has stored nothing for this long if it is offline, and otherwise for that
-#: long. A quiet writer reports every three minutes, unless it uses `Node.append`.
+#: long. A quiet writer reports every three minutes, unless it uses `node.bridge.append`.
 OFFLINE_NS: Final = 300 * 10**9
 SILENT_NS: Final = 3600 * 10**9
 
@@ -66,7 +66,10 @@ class ExpiredWriters:
         if is_mirror(address):
             return _of_mirror(usage)
         expired = [
-            (last.time_ns, tag) for tag, last in usage.last_entries.items() if tag not in usage.extents
+            (last.time_ns, tag)
+            for tag, last in usage.last_entries.items()
+            # A node that has only declared the route leaves no gap.
+            if tag not in usage.extents and (tag in usage.events_ns or self._producers(address, tag) != [tag])
         ]
         writers: list[ExpiredWriter] = []
         for _, tag in heapq.nlargest(EXPIRED_WRITERS_MAX, expired):
