@@ -64,7 +64,7 @@ pub(in crate::operator) fn build(with: &Config) -> Result<Box<dyn Operator>, Bui
     let content = Content::compile(settings.aggregate.as_ref())?;
     if content.has_meters() {
         return Err(BuildError(
-            "increase and time_weighted_mean need a window of event time: use width, every or gap"
+            "increase and time_weighted_mean need a window of event time, not a count window"
                 .into(),
         ));
     }

@@ -17,13 +17,13 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.position import Position, parse_position
 from meshfold_core.model.route import Route
+from meshfold_mesh.node.declared_routes import Asking, stored_route
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 
 if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
     from meshfold_core.history.history import History
     from meshfold_mesh.log.history.selection import Selection
-    from meshfold_mesh.node.node import Node
 
 __all__ = ("Exported", "export_history", "read_history", "read_latest", "route_of", "selection_of")
 
@@ -47,13 +47,9 @@ class Exported:
     gaps: tuple[Gap, ...]
 
 
-async def route_of(node: Node, r: Route[Any] | str) -> Route[Any]:
+async def route_of(node: Asking, r: Route[Any] | str) -> Route[Any]:
     """Return a route, or for an address the durable route as the mesh has it."""
-    if not isinstance(r, str):
-        return r
-    from meshfold_mesh.route_lookup.routes import stored_route
-
-    return await stored_route(node, Address.parse(r))
+    return await stored_route(node, Address.parse(r)) if isinstance(r, str) else r
 
 
 async def read_latest(

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 import msgspec
 
 from meshfold_core.concurrency.tasks import Subtasks
-from meshfold_core.errors import ConfigError, MeshfoldError, TransportTimeout
+from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, Secrecy
-from meshfold_mesh.protocol.call import Record, Responses
+from meshfold_mesh.node.declared_routes import stored_route
+from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.declarations import DeclaredRoute, Storage
-from meshfold_mesh.protocol.local_routes import LocalRoute
 from meshfold_mesh.protocol.route_rows import RouteRow, RowsQuery
 from meshfold_mesh.protocol.store import (
     DURABLE_ROUTES,
@@ -184,54 +184,6 @@ async def require_declaration(node: Node, address: Address) -> DeclaredRoute:
     if (declared := await declaration_for_reading(node, address)) is None:
         raise no_declaration(address)
     return declared
-
-
-async def stored_route(node: Node, address: Address) -> Route[Any]:
-    """Return a durable route as it is declared, or a local route on this machine.
-
-    :raises ConfigError: if it is live, is a local route on another machine, or has no declaration
-    :raises MeshfoldError: in the same cases as `NodeAdmin.query`
-    """
-    inspector = node.diagnostics.inspector
-    declared = await declaration_for_reading(node, address)
-    try:
-        own = await inspector.own_local_route(address)
-    except TransportTimeout:
-        if declared is None:
-            raise
-    else:
-        if own.state is not None:
-            return own.state.route_at(address).with_options(local=True)
-    if declared is None:
-        responses = await inspector.local_routes(address)
-        for located in responses.answers.values():
-            if located.state is not None:
-                return located.state.route_at(address).with_options(local=True)
-        raise _not_declared(address, responses)
-    if declared.storage == "live":
-        raise ConfigError(
-            f"no events are stored for {address.short}, because it is declared as a live route",
-            fix="`meshfold route ls` lists the stored routes",
-            item=address.short,
-        )
-    return declared.route()
-
-
-def _not_declared(address: Address, responses: Responses[LocalRoute]) -> ConfigError:
-    if holders := ", ".join(name for name, located in responses.answers.items() if located.address):
-        return ConfigError(
-            f"{address.short} is a local route, which is stored only on {holders}",
-            fix="run the command on that machine, with --context STATE_DIRECTORY/context.json",
-            item=address.short,
-        )
-    absent = {*responses.offline, *(text.partition(":")[0] for text in responses.silent)}
-    if owners := absent.intersection(address.tokens):
-        return ConfigError(
-            f"{address.short} has no declaration, and may be local to {min(owners)}, which is offline",
-            fix="`meshfold route ls` lists the stored routes",
-            item=address.short,
-        )
-    return no_declaration(address)
 
 
 async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, ...]]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -14,30 +12,28 @@ import msgspec
 import typer
 
 from meshfold_core.errors import ConfigError, GrantDenied, MeshfoldError
-from meshfold_core.history.gap import time_text
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Taint
-from meshfold_mesh.protocol.event_search import Effect, FoundLineage
+from meshfold_mesh.protocol.event_search import FoundLineage
 from meshfold_mesh.protocol.lineage import EVENTS_MAX, PAGE_CAUSES, Cause
 from meshfold_mesh.route_lookup.routes import stored_route
 from meshfold_ops.cli.cause_remarks import omission
 from meshfold_ops.cli.cause_trace import export_causes, export_settings
+from meshfold_ops.cli.effects import show_effects
+from meshfold_ops.cli.event_line import RETENTION_HINT, event_line
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.trace import show_spans
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("RETENTION_HINT", "cause_lines", "event_line", "silent_in", "why")
+__all__ = ("cause_lines", "silent_in", "why")
 
 #: If more consecutive causes than this are of the same kind, only the first and the last are printed.
 SAME_MAX: Final = 5
 #: How far before a tainted result its gaps are looked for.
 GAP_LOOKBACK: Final = timedelta(days=31)
-RETENTION_HINT: Final = (
-    "a node retains causes only while it runs, and by default only those of its last 8"
-    " events on a route; to retain more, call graph.flow.retain(route, history=1000)"
-)
 
 
 @on_mesh
@@ -113,9 +109,6 @@ def why(
             item="event",
         )
     if effects or spans:
-        from meshfold_ops.cli.effects import show_effects
-        from meshfold_ops.cli.trace import show_spans
-
         if event is None or (effects and spans) or export or otlp is not None:
             fix = "pass one of them, and the id of one event"
             raise ConfigError("--effects, --spans and --export show one event in different ways", fix=fix)
@@ -235,23 +228,6 @@ def _ids_below(tree: Cause) -> Iterator[str]:
         yield from _ids_below(cause)
 
 
-def event_line(tree: Cause | Effect) -> str:
-    """Return the route, key, value, producer, time and id of an event."""
-    by = f" by {tree.operator}" if tree.operator else ""
-    place = f"on {tree.node or 'a node'}"
-    if re.fullmatch("[0-9a-f]{16}", tree.node):
-        place = f"of producer {tree.node} (its name is not known here)"
-    if tree.task is not None:
-        place = f"in consumer {tree.task} {place}"
-    what = tree.route or "an event"
-    if isinstance(tree, Cause):
-        what += f" (reported by {tree.reported_by})" if tree.reported_by else ""
-        for name, part in (("device", tree.device), ("key", tree.key)):
-            what += "" if part is None else f" {name} {json.dumps(part, ensure_ascii=False)}"
-        what += "" if tree.value is None else f" = {tree.value}"
-    return f"{what} {place}{by}{_clock(tree.time)}  {tree.event}"
-
-
 def cause_lines(tree: Cause, indent: str = "", *, expand: bool = False) -> Iterator[str]:
     """Yield a line for each event, and a remark wherever causes are omitted or unknown."""
     yield indent + ("" if tree.direct else "(start of the chain) ") + event_line(tree)
@@ -296,7 +272,3 @@ def silent_in(tree: Cause) -> set[str]:
     """Return the nodes, with their errors, whose missing responses leave part of the tree unknown."""
     own: set[str] = set() if tree.known else set(tree.silent)
     return own.union(*map(silent_in, tree.causes))
-
-
-def _clock(time_ns: int | None) -> str:
-    return "" if time_ns is None else f" at {time_text(time_ns)[:23]}Z"
