@@ -11,12 +11,12 @@ __all__ = ("KEYS_OF_CONSUMERS", "KEYS_OF_JOINS", "KEYS_OF_WINDOWS", "explain_gue
 C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Any])
 
-KEYS_OF_CONSUMERS: Final = {
+KEYS_OF_CONSUMERS: Final[dict[str, str]] = {
     **dict.fromkeys(("by", "partition_by"), "use `key_by`"),
     "by_version": "use `key_version`",
 }
-KEYS_OF_JOINS: Final = dict.fromkeys(("partition_by", "by", "on", "key"), "use `key_by`")
-KEYS_OF_WINDOWS: Final = dict.fromkeys(
+KEYS_OF_JOINS: Final[dict[str, str]] = dict.fromkeys(("partition_by", "by", "on", "key"), "use `key_by`")
+KEYS_OF_WINDOWS: Final[dict[str, str]] = dict.fromkeys(
     ("partition_by", "key_by", "by", "key"), "call `key_by` in front of the window"
 )
 

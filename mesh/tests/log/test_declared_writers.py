@@ -90,7 +90,7 @@ async def test_a_key_waits_for_another_writer_of_its_route(simulated_mesh: Simul
     mesh = simulated_mesh
     await let_all_own(mesh, "city")
     _, _, south = await mesh.start(centre(ALL_FARES, is_shared=False), "north", "south")
-    await south.share(ALL_FARES).ready()
+    await south.bridge.share(ALL_FARES).ready()
     await upload(mesh, "north", ALL_FARES)
     assert await is_named(mesh, "south")
     await mesh.restart("centre")

@@ -184,6 +184,7 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.log.writing.sender.VERIFY_S", 2 * WAIT_S)
     monkeypatch.setattr("meshfold_mesh.log.writing.writer.IDLE_S", 2 * WAIT_S)
+    disable_clock_reports(monkeypatch)
     async with mesh.node("hub") as hub:
         own = route("hub", "line", "own", schema=Schema.int(), retention="7d")
         log = parts_of(hub).store.routes.log

@@ -75,7 +75,9 @@ async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast
         await first.close()
         await eventually(lambda: second.running)
         await eventually(lambda: second.counters["failed"] >= 4)
-        assert "ratio" in await found_at(b, ProblemKind.DEAD_LETTERS)
+        async with asyncio.timeout(WAIT_S):
+            while "ratio" not in await found_at(b, ProblemKind.DEAD_LETTERS):  # noqa: ASYNC110 - it polls
+                await asyncio.sleep(0.1)
 
 
 async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attempt(

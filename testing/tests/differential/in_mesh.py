@@ -270,7 +270,7 @@ class _Run:
         )
         for side in plan.declared_sides(VICTIM):
             victim = await self._field.until(lambda: self._field.node(VICTIM))
-            await victim.share(input_route(plan, side, VICTIM)).ready()
+            await victim.bridge.share(input_route(plan, side, VICTIM)).ready()
         for number, consumer in enumerate(plan.consumers):
             site = self._site_of(number)
             source = self._source(number, site)
