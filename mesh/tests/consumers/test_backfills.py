@@ -11,6 +11,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
+from meshfold_core.record_codec import Codec
 
 pytestmark = pytest.mark.slow
 
@@ -70,6 +71,103 @@ async def test_the_rewind_that_status_names_and_a_new_pipeline_count_a_backfill(
     declare(again := mf.route("shared/taxi/again", int, retention="30d"))
     await mesh.advance(10)
     assert await final_values(centre, again) == [1, 2, 1980, 991]
+
+
+class Depot:
+    """Fares whose values are their hours, and a node `centre` that sums them."""
+
+    def __init__(self, mesh: SimulatedMesh, node: mf.Node) -> None:
+        self.mesh = mesh
+        self.node = node
+        self._start_ns = hours_ago(100)
+        self.options: dict[str, Any] = {}
+        self.aggregate: Any = mf.sum_()
+        #: the fare at which the pipeline retries
+        self.failing: int | None = None
+
+    def _checked(self, fare: int) -> int:
+        if fare == self.failing:
+            raise ValueError("not yet")
+        return fare
+
+    async def centre(self, node: mf.Node, stop: asyncio.Event) -> None:
+        sums = node.pipe(FARES).map(self._checked).window(width="1h", aggregate=self.aggregate)
+        sums.into(HOURLY, name="hourly", retry=mf.Retry(100), **self.options)
+
+    async def publish(self, *hours: int) -> None:
+        for hour in hours:
+            await self.node.publish(FARES, hour, key="cab", time=self._start_ns + hour * HOUR, until="broker")
+        await self.mesh.advance(3)
+
+
+@pytest.mark.soak_variants
+@pytest.mark.parametrize(
+    "case", ["stopped", "behind", "since", "failover", "partitions", "rebuilt", "repartitioned", "unreadable"]
+)
+async def test_a_rewind_counts_a_backfill_that_the_pipeline_has_not_read(
+    simulated_mesh: SimulatedMesh, case: str
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("not yet|hourly.* cannot run")
+    depot = Depot(mesh, await mesh.start("depot"))
+    depot.options = {"failover": {"failover": True}, "partitions": {"partitions": 2}}.get(case, {})
+    depot.node.pipe(HOURLY).window(width="1h", aggregate=mf.sum_()).into(DAILY)
+    encode = Codec[Any].encode
+    with pytest.MonkeyPatch.context() as patch:
+        if case == "unreadable":
+            patch.setattr(Codec, "encode", lambda own, *given: _damaged(own, encode(own, *given)))
+        await mesh.start(("centre", depot.centre))
+        await depot.publish(50, 51, 52)
+        if case == "behind":
+            depot.failing = 53
+        else:
+            await mesh.stop("centre")
+    await depot.publish(53, 2, 1, 50, 54)
+    await mesh.command(f"consumer rewind hourly --yes {'--since 80h' * (case == 'since')}")
+    depot.failing = None
+    depot.aggregate = sum if case == "rebuilt" else depot.aggregate
+    depot.options |= {"partitions": 3} if case == "repartitioned" else {}
+    if case != "behind":
+        await mesh.start(("centre", depot.centre))
+    await mesh.advance(30)
+    expected = [1, 2] * (case != "since") + [100, 51, 52, 53]
+    assert await final_values(depot.node) == expected
+    assert await final_values(depot.node, DAILY) == expected
+    assert ("gaps" in await findings(mesh)) == (case == "since")
+
+
+def _damaged(codec: Codec[Any], data: bytes) -> bytes:
+    return b"\x91" * (codec.name == "pipeline.head") + data
+
+
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("case", ["in order", "unset clock", "deploy"])
+async def test_unread_input_repeats_no_results_without_need(simulated_mesh: SimulatedMesh, case: str) -> None:
+    mesh = simulated_mesh
+    depot = Depot(mesh, await mesh.start("depot"))
+    seen: list[tuple[int, bool]] = []
+    depot.node.bridge.graph.observe(
+        HOURLY, lambda event: seen.append((event.value, "STATE_RECOMPUTED" in event.taints))
+    )
+    depot.node.bridge.read(HOURLY, since="first")
+    await mesh.start(("centre", depot.centre))
+    await depot.publish(50, 51)
+    await mesh.stop("centre")
+    await depot.publish(*{"in order": [], "unset clock": [-400_000], "deploy": [1]}[case], 52)
+    if case == "deploy":
+        depot.aggregate = sum
+    else:
+        await mesh.command("consumer rewind hourly --yes")
+    await mesh.start(("centre", depot.centre))
+    await mesh.advance(20)
+    once = [(50, False), (50, True), (51, False)]
+    if case == "deploy":
+        assert seen == [(50, False), (51, False)]
+        await follow_status(mesh)
+        assert await final_values(depot.node) == [1, 50, 51]
+    else:
+        # That event is late in each replay.
+        assert seen == (once if case == "in order" else [*once, (50, True), (51, True)])
 
 
 async def test_a_total_counts_the_archive_of_a_device_that_was_not_the_first(

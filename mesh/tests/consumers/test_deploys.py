@@ -256,7 +256,9 @@ async def test_status_shows_the_progress_of_a_rebuild(plant: Plant) -> None:
     assert "3 of 5 events are replayed" in str(await plant.mesh.status())
 
 
-async def test_a_rewind_with_a_new_site_taints_nothing(plant: Plant) -> None:
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("is_pending", [True, False], ids=["before the deploy", "after the deploy"])
+async def test_a_rewind_with_a_new_site_taints_nothing(plant: Plant, is_pending: bool) -> None:
     def version(*others: Route[int]) -> Declare:
         def build(graph: mf.Graph) -> None:
             for route in (NUMBERS, *others) if others else ():
@@ -278,9 +280,13 @@ async def test_a_rewind_with_a_new_site_taints_nothing(plant: Plant) -> None:
     for minute in (20, 80, 140):
         await depot.publish(remote, 100, key="a", time=START_NS + minute * 60 * 10**9)
     await mesh.advance(10)
+    if is_pending:
+        await mesh.stop("w1")
+        await mesh.command("consumer rewind sums --yes")
     await plant.deploy(version(remote.at_site("north")))
     await mesh.advance(10)
-    await mesh.command("consumer rewind sums --yes")
+    if not is_pending:
+        await mesh.command("consumer rewind sums --yes")
     await mesh.advance(20)
     results = await plant.source.history(RESULTS)
     assert [event.value for event in results if not event.provisional] == [1010, 1020]

@@ -183,6 +183,9 @@ class GraphRunner(TaskRunner):
         head = self.state.head
         while head.is_recomputing and head.rewind is None:
             with contextlib.suppress(MeshfoldError):
+                if (command := await self._rewinder.repetition()) is not None:
+                    await self.seek(command)
+                    break
                 # The first checkpoint has the last progress report that consumers downstream wait for.
                 await self.commit()
                 await self.commit()
@@ -467,6 +470,7 @@ class GraphRunner(TaskRunner):
                 # Check without an item, too: the last events to replay may have expired.
                 async with steps.between_steps:
                     self._rewinder.end_if_replayed()
+            self._rewinder.check_backlog()
             has_passed_probe = was_probing and self.state.head.probe is None
             is_full = self._is_full()
             if steps.has_stopped or is_full or has_passed_probe or self.inputs.needs_checkpoint:

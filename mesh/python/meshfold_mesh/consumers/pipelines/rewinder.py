@@ -5,6 +5,7 @@ Each change ends the run. Its last checkpoint has the offset from which the next
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -12,10 +13,12 @@ from msgspec import structs
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.commands import input_counts, moved, skipped_events
+from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_ns
 from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, MissingInput
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.rewind_backlog import RewindBacklog
 from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
@@ -56,6 +59,7 @@ class Rewinder:
         #: When the replay ran out of events, by the clock of the event loop.
         self._drained_at: float | None = None
         self._reported_ns = 0
+        self._has_read_backlog = asyncio.Event()
 
     @property
     def _now_ns(self) -> int:
@@ -147,8 +151,9 @@ class Rewinder:
     async def prepare(self, command: ConsumerCommand) -> None:
         """Read what `seek` needs, at any time before it. It raises the errors of `Node.history`."""
         state = self._state
-        expired_ns = 0 if command.is_forward else self._expired_ns(command)
-        self._last_kept_ns = await state.kept.last_window_ns(self._context, state.graph, expired_ns)
+        if not command.is_forward:
+            expired_ns = self._expired_ns(command)
+            self._last_kept_ns = await state.kept.last_window_ns(self._context, state.graph, expired_ns)
 
     def seek(self, command: ConsumerCommand) -> None:
         """Apply a command. It raises the errors of `Task.clear`."""
@@ -162,7 +167,46 @@ class Rewinder:
             self._seek_backward(command)
         if not command.is_downstream:
             state.commands.update_skip_rules(command)
+            state.backlog = (
+                RewindBacklog.before(command, state.backlog) if self._may_repeat(command) else None
+            )
         state.commands.seek = CommandResult(command.id, skipped)
+
+    def _may_repeat(self, command: ConsumerCommand) -> bool:
+        """Return whether late events may repeat a command: only once, and without side effects."""
+        state = self._state
+        return (
+            not command.is_forward
+            and command.id != state.commands.seek.id
+            and state.spec.is_stateful
+            and state.spec.reads_progress
+            and state.task.can_replay(kept=Dependencies(state.graph).operators)
+        )
+
+    def check_backlog(self) -> None:
+        """Let `repetition` continue if the task has read the input that was stored before its rewind."""
+        inputs = self._inputs
+        if (backlog := self._state.backlog) is not None and (
+            inputs.caught_up or inputs.offset().stream_offset.time_ns > backlog.end_ns
+        ):
+            self._has_read_backlog.set()
+
+    async def repetition(self) -> ConsumerCommand | None:
+        """Wait for that input, and return the command that repeats the rewind if some of it was late.
+
+        It raises the errors of `DurableLog.state`.
+        """
+        state = self._state
+        if (backlog := state.backlog) is None:
+            return None
+        await self._has_read_backlog.wait()
+        if not backlog.has_late_events:
+            state.backlog = None if state.backlog is backlog else state.backlog
+            return None
+        stored = [await self._context.log.state(route) for route in state.spec.inputs if not route.local]
+        expired_ns = max([backlog.expired_ns, *(route.expired_ns for route in stored if route)])
+        command_id = state.commands.seek.id
+        return ConsumerCommand(command_id, "seek_backward", time_ns=backlog.time_ns, expired_ns=expired_ns)
 
     def _seek_forward(self, command: ConsumerCommand) -> None:
         target = moved(self._passed, command)

@@ -35,6 +35,7 @@ from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.rewind_backlog import RewindBacklog
 from meshfold_mesh.consumers.pipelines.route_selection import RouteSelection
 from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
@@ -201,6 +202,7 @@ class TaskGraph:
         self.unread_inputs = {route for route in self.new_inputs if route.address not in head.numbers}
         #: The offset up to which a rebuild replays, if that includes the new inputs.
         self.extended_offset: ReaderOffset | None = None
+        self.backlog = RewindBacklog.of(saved)
         self.closed = ClosedWindows(self.spec.outputs, saved)
         if head.rewind is not None and not head.rewind.is_silent:
             self.closed.clear()
@@ -425,6 +427,7 @@ class TaskGraph:
             **parts,
             **self.dead.save(whole=whole),
             **self.kept.parts,
+            **({} if self.backlog is None else self.backlog.parts),
             **self.commands.parts,
             **head.parts,
             **self.closed.parts,

@@ -598,6 +598,8 @@ class TaskInputs(ABC):
         elif self._is_live:
             self.live.done(count)
         elif self._batches:
+            if (backlog := self._graph.backlog) is not None and self._graph.rewind is None:
+                backlog.record(self._graph.task, self._batches[0].batch.stored_ns)
             self._advance(count)
         else:
             self._done_between_batches()
