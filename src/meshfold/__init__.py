@@ -58,6 +58,7 @@ _GUESSES = {
     **dict.fromkeys(("topic", "Topic"), 'use `route("site/line/name", float)`'),
     **dict.fromkeys(("col", "column"), 'use `field("name")`'),
     **{name: f"use `{name}_()`" for name in ("sum", "min", "max")},
+    **dict.fromkeys(("from_pandas", "from_dataframe"), "use `Node.publish_many`"),
     "avg": "use `mean()`",
 }
 

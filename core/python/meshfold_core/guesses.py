@@ -6,7 +6,14 @@ import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NoReturn, TypeVar, cast
 
-__all__ = ("KEYS_OF_CONSUMERS", "KEYS_OF_JOINS", "KEYS_OF_WINDOWS", "explain_guesses", "explain_keywords")
+__all__ = (
+    "KEYS_OF_CONSUMERS",
+    "KEYS_OF_JOINS",
+    "KEYS_OF_WINDOWS",
+    "explain_guesses",
+    "explain_keywords",
+    "explain_missing",
+)
 
 C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Any])
@@ -55,6 +62,24 @@ def explain_keywords(advice: Mapping[str, str]) -> Callable[[F], F]:
             for name in keywords:
                 if name in advice:
                     raise TypeError(f"{function.__name__}() has no parameter {name!r}: {advice[name]}")
+            return function(*arguments, **keywords)
+
+        return cast("F", checked)
+
+    return decorate
+
+
+def explain_missing(name: str, position: int, advice: str) -> Callable[[F], F]:
+    """Decorate a function, so that the `TypeError` for a missing argument says what to write instead.
+
+    :param position: the index of the parameter `name`, counting `self`
+    """
+
+    def decorate(function: F) -> F:
+        @functools.wraps(function)
+        def checked(*arguments: Any, **keywords: Any) -> Any:
+            if len(arguments) <= position and name not in keywords:
+                raise TypeError(f"{function.__qualname__}() is missing the argument {name!r}: {advice}")
             return function(*arguments, **keywords)
 
         return cast("F", checked)

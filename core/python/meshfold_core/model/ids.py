@@ -61,7 +61,8 @@ def parse_event_id(text: str) -> tuple[bytes, bytes, bytes, int]:
     except (ValueError, binascii.Error):
         raise WiringError(
             f"{text[:60]!r} is not an event id",
-            fix="copy one from `event.id` or `meshfold route latest`",
+            fix="copy one from `event.id` or `meshfold route latest`"
+            + (", or select by route with `meshfold why --route`" if "/" in text else ""),
             item=text,
         ) from None
     return producer, incarnation, route_tag, seq

@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar,
 
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import SchemaMismatch, WiringError
+from meshfold_core.guesses import explain_keywords
 from meshfold_core.model.address import Address, escape_token, is_placeholder, unescape_token
 from meshfold_core.model.arguments import check_choice
 from meshfold_core.schema import Schema
@@ -317,6 +318,12 @@ def route(
 ) -> Route[Any]: ...
 
 
+@explain_keywords(
+    {
+        **dict.fromkeys(("key", "key_by"), "pass `key` to `publish`, or `keys` to `publish_many`"),
+        **dict.fromkeys(("time", "timestamp"), "pass `time` to `publish`, or `times` to `publish_many`"),
+    }
+)
 def route(  # pyright: ignore[reportInconsistentOverload]
     *path: Any,
     schema: Any = None,

@@ -11,7 +11,7 @@ import datetime
 import enum
 import math
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, Union
+from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, Union, cast
 from uuid import UUID
 
 from meshfold_core.durations import instant_ns
@@ -470,6 +470,13 @@ class Aggregate(Generic[R_co]):
     ties: bool = False
 
     def __post_init__(self) -> None:
+        size = cast("object", self.size)
+        if isinstance(size, str | Expr) or callable(size):
+            raise WiringError(
+                f"the `size` of an aggregate is a number of events, not {size!r:.80}",
+                fix='select a field with of=field("name"), or a period with `tumbling_window`',
+                item="size",
+            )
         given: dict[str, object] = {"of": self.of, "by": self.by}
         for name, operand in given.items():
             if operand is not None and not isinstance(operand, Expr):
@@ -528,17 +535,17 @@ def mean(size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]
 
 
 def sum_(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
-    """The sum of the last `size` values."""
+    """The sum of the values, or of one field: `sum_(of=field("amount"))`. See `mean` for the parameters."""
     return Aggregate("sum", size, of)
 
 
 def min_(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
-    """The smallest of the last `size` values."""
+    """The smallest of the values. See `mean` for the parameters."""
     return Aggregate("min", size, of)
 
 
 def max_(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
-    """The greatest of the last `size` values."""
+    """The greatest of the values. See `mean` for the parameters."""
     return Aggregate("max", size, of)
 
 

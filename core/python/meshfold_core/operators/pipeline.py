@@ -82,6 +82,10 @@ _ADVICE: Final = {
     **dict.fromkeys(("final", "current"), "use `results`, or `into` to publish every update"),
     **dict.fromkeys(("group_by", "groupby", "partition_by"), "use `key_by`"),
     **dict.fromkeys(("silent_for", "watchdog", "timeout"), "use `silent_after`"),
+    **dict.fromkeys(
+        ("alarm", "alert", "threshold"),
+        "use `hysteresis(low, high)` for a limit, or `silent_after` for silence",
+    ),
     **dict.fromkeys(("to", "to_topic", "sink", "sink_to", "publish"), "use `into(route)`"),
     **dict.fromkeys(("apply", "select", "assign"), "use `map`"),
     **dict.fromkeys(("where", "query"), "use `filter`"),

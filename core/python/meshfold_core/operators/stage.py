@@ -340,7 +340,8 @@ def computed(
             )
         return Stage("rolling", {"aggregate": f.form, "size": f.size, **key_limit(keys_max)})
     if not callable(f):
-        raise WiringError(f"{f!r} cannot be called", fix="use a function or an expression", item=kind)
+        fix = 'use a function, or an expression such as field("name")'
+        raise WiringError(f"{f!r} cannot be called", fix=fix, item=kind)
     return Stage("foreign", {"way": way}, function=f)
 
 

@@ -513,9 +513,12 @@ class Schema(Generic[T]):
         except MeshfoldError:
             raise
         except Exception as error:  # noqa: BLE001 - the validators of a type may raise anything
+            fix = f"publish a valid {self.name}"
+            if hasattr(type(value), "columns") and self.kind != "arrow":
+                fix += ", or make one of each row and pass them to `publish_many`"
             raise EncodeError(
                 f"{where or 'the route'} does not accept this value: {one_line(error)}",
-                fix=f"publish a valid {self.name}",
+                fix=fix,
                 route=where,
                 schema=self.name,
             ) from None

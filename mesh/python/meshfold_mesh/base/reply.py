@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import TransportTimeout, WiringError
+from meshfold_core.guesses import explain_guesses
 from meshfold_mesh.base.unawaited_errors import ErrorWatch
 
 __all__ = ("Reply", "SharedWait", "is_running_loop", "iterate_in")
@@ -25,6 +26,12 @@ def is_running_loop(loop: asyncio.AbstractEventLoop) -> bool:
         return False
 
 
+@explain_guesses(
+    dict.fromkeys(
+        ("to_pandas", "to_arrow", "save", "gaps", "items", "keys", "values", "get", "value", "id"),
+        "await the reply first, or call `.result()`",
+    )
+)
 class Reply(Generic[T]):
     """The pending result of a call that has already started.
 
@@ -51,6 +58,9 @@ class Reply(Generic[T]):
         future = self._task or self._future
         assert future is not None
         future.add_done_callback(self._watch)
+
+    def __repr__(self) -> str:
+        return "<Reply: await it, or call .result()>"
 
     def __await__(self) -> Generator[Any, None, T]:
         self._watch.mark_awaited()

@@ -37,7 +37,7 @@ from meshfold_core.durations import (
     to_seconds,
 )
 from meshfold_core.errors import WiringError
-from meshfold_core.guesses import KEYS_OF_CONSUMERS, explain_guesses, explain_keywords
+from meshfold_core.guesses import KEYS_OF_CONSUMERS, explain_guesses, explain_keywords, explain_missing
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
@@ -167,6 +167,7 @@ class Node:
     broker. The node still releases the lock on its state directory.
     """
 
+    @explain_missing("context", 2, 'use `Node.open("name")`')
     def __init__(
         self,
         name: str,
@@ -373,6 +374,12 @@ class Node:
         """
         return self._routes.publish(r, value, until, timeout, envelope)
 
+    @explain_keywords(
+        {
+            "key": "use `keys`, with one for each value",
+            **dict.fromkeys(("time", "timestamp", "timestamps"), "use `times`, with one for each value"),
+        }
+    )
     def publish_many(
         self,
         r: Route[T],
@@ -385,6 +392,8 @@ class Node:
     ) -> Reply[int]:
         """Publish any number of values in order, and return their count:
         `await node.publish_many(fares, table["fare"], times=table["time"])`.
+
+        For records, make a value of each row: `[Order(**row) for row in table.to_dict("records")]`.
 
         The events are stored, and inherit from the input of a handler, as those of `publish` do. The call is
         much faster than a loop. It is not atomic: a crash can leave only the first values published. If it
@@ -1108,6 +1117,12 @@ class Node:
 
     # Stored events
 
+    @explain_keywords(
+        {
+            **dict.fromkeys(("start", "after"), "use `since`"),
+            **dict.fromkeys(("end", "stop", "before"), "use `until`"),
+        }
+    )
     def history(
         self,
         r: Route[Stored] | str,

@@ -110,6 +110,9 @@ class NodeRoutes:
         """See `Node.publish`."""
         session = self._lifecycle.running()
         check_route(r)
+        # `explain_keywords` would cost a call for each event.
+        if "timestamp" in envelope:
+            raise TypeError("publish() has no parameter 'timestamp': use `time`")
         timeout_s = to_seconds(timeout, "timeout")
         bridge, publisher, is_stored = self._publisher_of(session, r, until)
         if not envelope.get("parents"):

@@ -102,6 +102,12 @@ def _values_of(route: Route[Any], values: Any) -> Any:
         from meshfold_core.schema.arrow_codec import record_batches
 
         return list(record_batches(values))
+    if hasattr(values, "columns"):
+        raise WiringError(
+            f"values cannot be of the type {type(values).__name__}",
+            fix='pass one column, or a value per row: [Order(**row) for row in table.to_dict("records")]',
+            item="values",
+        )
     return _list_of(values, "values")
 
 

@@ -46,6 +46,7 @@ _SUCCESSORS: Final = {
     "effects": "why --effects",
     "exceptions": "status --exceptions",
     "expiry": "status --expiry",
+    "lineage": "why",
     "logs": "status --exceptions",
     "pack inspect": "pack show",
     "pipeline": "consumer",
@@ -55,7 +56,11 @@ _SUCCESSORS: Final = {
     "topic": "route",
     "trace": "why --spans",
 }
-_VERBS: Final = {"list": "ls", "remove": "rm", "delete": "rm", "describe": "show", "get": "show"}
+_VERBS: Final = {
+    "list": "ls",
+    **dict.fromkeys(("remove", "delete"), "rm"),
+    **dict.fromkeys(("describe", "get", "info", "status"), "show"),
+}
 
 
 class Overview(TyperGroup):
@@ -77,14 +82,20 @@ def summarize(root: Any) -> None:
 
 def advice_for(root: Any, words: Sequence[str]) -> str:
     """Return what to write instead of a command line that was not understood, or an empty string."""
-    if any(word.partition("=")[0] == "--dir" for word in words):
+    options = {word.partition("=")[0] for word in words}
+    if "--dir" in options:
         return "Use --state-dir."
     first, second = (*words, "", "")[:2]
+    if first == "why" and options & {"--key", "--device"}:
+        return "Use the id that `meshfold route latest` prints for that key or device."
+    if first == "status" and second and not second.startswith("-"):
+        return "Use `meshfold consumer show` for one pipeline, or `meshfold route show` for one route."
     groups = {name: getattr(group, "commands", {}) for name, group in root.commands.items()}
     if successor := _SUCCESSORS.get(f"{first} {second}") or _SUCCESSORS.get(first):
-        found = [successor]
+        successors = [successor]
     elif first in groups:
-        found = [f"{first} {_VERBS[second]}"] if _VERBS.get(second) in groups[first] else []
+        is_guess = second not in groups[first] and _VERBS.get(second) in groups[first]
+        successors = [f"{first} {_VERBS[second]}"] if is_guess else []
     else:
-        found = [f"{name} {first}" for name, commands in groups.items() if first in commands]
-    return f"Use {' or '.join(f'`meshfold {line}`' for line in sorted(found))}." if found else ""
+        successors = [f"{name} {first}" for name, commands in groups.items() if first in commands]
+    return f"Use {' or '.join(f'`meshfold {line}`' for line in sorted(successors))}." if successors else ""
