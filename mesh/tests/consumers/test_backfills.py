@@ -91,7 +91,7 @@ class Depot:
         return fare
 
     async def centre(self, node: mf.Node, stop: asyncio.Event) -> None:
-        sums = node.pipe(FARES).map(self._checked).window(width="1h", aggregate=self.aggregate)
+        sums = node.pipe(FARES).map(self._checked).tumbling_window("1h", aggregate=self.aggregate)
         sums.into(HOURLY, name="hourly", retry=mf.Retry(100), **self.options)
 
     async def publish(self, *hours: int) -> None:
@@ -111,7 +111,7 @@ async def test_a_rewind_counts_a_backfill_that_the_pipeline_has_not_read(
     mesh.allow_failures("not yet|hourly.* cannot run")
     depot = Depot(mesh, await mesh.start("depot"))
     depot.options = {"failover": {"failover": True}, "partitions": {"partitions": 2}}.get(case, {})
-    depot.node.pipe(HOURLY).window(width="1h", aggregate=mf.sum_()).into(DAILY)
+    depot.node.pipe(HOURLY).tumbling_window("1h", aggregate=mf.sum_()).into(DAILY)
     encode = Codec[Any].encode
     with pytest.MonkeyPatch.context() as patch:
         if case == "unreadable":
