@@ -14,7 +14,7 @@ from mesh.tests.support.failover import LEASE_S, collect, worker
 from mesh.tests.support.lying import command
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.reporting import found_at
-from mesh.tests.support.storing import COUNTS, eventually, store
+from mesh.tests.support.storing import COUNTS, disable_clock_reports, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route, sum_
 from meshfold_mesh.log.client.entry_reader import EntryReader
@@ -86,6 +86,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         await reconnected.wait()
         await send(sender)
 
+    disable_clock_reports(monkeypatch)
     monkeypatch.setattr(OutboxSender, "_send", send_later)
     monkeypatch.setattr("meshfold_mesh.log.disk.outbox.BACKLOG_MS", 0)
     monkeypatch.setattr("meshfold_mesh.log.client.entry_reader.RECENT_MS", -1)

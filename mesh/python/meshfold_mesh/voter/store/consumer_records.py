@@ -122,6 +122,7 @@ class ConsumerRecords:
     :param fingerprint: that of the mesh
     :param store_statement: see `StreamMonitor.store_statement`
     :param is_behind: returns `StreamMonitor.is_behind` for the address of a route
+    :param count_until_now: waits briefly until the stored entries of some routes are counted
     """
 
     def __init__(
@@ -139,9 +140,11 @@ class ConsumerRecords:
         supersessions: SupersessionRecords,
         store_statement: Callable[[str], Awaitable[None]],
         is_behind: Callable[[str], bool],
+        count_until_now: Callable[[Sequence[str]], Awaitable[None]],
         request_work: RequestWork,
     ) -> None:
         self._is_behind = is_behind
+        self._count_until_now = count_until_now
         self._fingerprint = fingerprint
         self._trust = trust
         self._book = trust.book
@@ -629,6 +632,11 @@ class ConsumerRecords:
         readers = {key: record for key, record in records.items() if not record.is_removed}
         name = query.consumer.name
         is_backward = query.action in ("seek_backward", "reset")
+        if query.action != "skip" and not query.is_dry_run:
+            # The command applies to all that was stored before it.
+            await self._count_until_now(
+                [route for route in _inputs_of(records) if self._stored.state(route) is not None]
+            )
         async with self._changing_commands:
             for key, record in readers.items():
                 _require_support(record.kind, query)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -11,7 +12,7 @@ import msgspec
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope, error_text
-from meshfold_core.errors import FrameRejected, PayloadGone, TooLarge, WiringError
+from meshfold_core.errors import FrameRejected, MeshfoldError, PayloadGone, TooLarge, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import INDEX
@@ -117,7 +118,7 @@ from meshfold_mesh.voter.store.store_catalog import (
 )
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.stream_changes import StreamChanges
-from meshfold_mesh.voter.store.stream_monitor import StreamMonitor, rules_changed
+from meshfold_mesh.voter.store.stream_monitor import COUNT_S, StreamMonitor, rules_changed
 from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
 from meshfold_mesh.voter.store.usage import RouteUsage
@@ -244,11 +245,20 @@ class StoreHandlers:
             supersessions=self._supersessions,
             store_statement=lambda address: self._monitor(address).store_statement(address),
             is_behind=lambda address: self._monitor(address).is_behind,
+            count_until_now=self._count_until_now,
             request_work=self._request_work,
         )
 
     def _monitor(self, address: str) -> StreamMonitor:
         return self._streams.of(address).monitor
+
+    async def _count_until_now(self, addresses: Sequence[str]) -> None:
+        """An operator can still control a consumer if the store does not respond."""
+        with contextlib.suppress(MeshfoldError, TimeoutError):
+            async with asyncio.timeout(COUNT_S):
+                for monitor in dict.fromkeys(map(self._monitor, addresses)):
+                    if monitor.current is not None:
+                        await monitor.count_until_now()
 
     async def tasks(self) -> list[ListedTask]:
         """See `ConsumerRecords.all`."""

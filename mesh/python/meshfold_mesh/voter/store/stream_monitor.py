@@ -35,7 +35,7 @@ from meshfold_mesh.voter.store.statement_writer import StatementWriter
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
 
-__all__ = ("StreamMonitor", "rules_changed")
+__all__ = ("COUNT_S", "StreamMonitor", "rules_changed")
 
 #: Seconds between two rounds of removing and attesting, and between two rounds of expiring and saving.
 SETTLE_S: Final = 1.0
