@@ -163,7 +163,7 @@ class Plant:
 
     def install_app(self, host: str, unit: str, app: str) -> None:
         """Run an app as a unit, with a token from the voter of host a."""
-        self.ask("a", f"invite {unit} --out {unit}.token")
+        self.ask("a", f"node invite {unit} --out {unit}.token")
         self.run("a", "#", f"scp /var/lib/meshfold/{unit}.token {host}:")
         self.run(host, "#", f"meshfold node install --unit {unit} --token-file {unit}.token -- --app {app}")
 
@@ -172,7 +172,7 @@ class Plant:
         rules = self.hosts["a"].path("/var/lib/meshfold/rules.toml")
         roles, _, nodes = (rules.read_text() if rules.exists() else "").partition("[nodes]")
         rules.write_text(roles + ledger.RULES + nodes)
-        self.ask("a", "apply rules.toml")
+        self.ask("a", "rules apply rules.toml")
         host = self.hosts[on]
         self._ledger = host.folder / "ledger"
         self._ledger.touch()
