@@ -110,7 +110,8 @@ async def test_a_rewind_counts_a_backfill_that_the_pipeline_has_not_read(
     mesh = simulated_mesh
     mesh.allow_failures("not yet|hourly.* cannot run")
     depot = Depot(mesh, await mesh.start("depot"))
-    depot.options = {"failover": {"failover": True}, "partitions": {"partitions": 2}}.get(case, {})
+    options: dict[str, dict[str, Any]] = {"failover": {"failover": True}, "partitions": {"partitions": 2}}
+    depot.options = options.get(case, {})
     depot.node.pipe(HOURLY).tumbling_window("1h", aggregate=mf.sum_()).into(DAILY)
     encode = Codec[Any].encode
     with pytest.MonkeyPatch.context() as patch:

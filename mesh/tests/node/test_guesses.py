@@ -13,6 +13,8 @@ import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_core.model.ids import parse_event_id
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Order:
