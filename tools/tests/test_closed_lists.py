@@ -71,7 +71,14 @@ def test_each_reason_is_given_and_a_test_expects_it(kind: str) -> None:
     code, tests = sources()
     # The state machines of actors have a key "entry", and "relay" and "graph" are names in tests.
     # They are not reasons.
-    others = ("reflow_exports", "template_cases", "conftest", "test_error_advice", "relay_tap")
+    others = (
+        "reflow_exports",
+        "template_cases",
+        "conftest",
+        "test_error_advice",
+        "test_publish_many",
+        "relay_tap",
+    )
     tests = {path: text for path, text in tests.items() if path.stem not in others}
     # Neither is "relay" among the problems of a link.
     tests = {path: text.replace('problems.get("relay"', "") for path, text in tests.items()}

@@ -35,9 +35,7 @@ def main(path: Path, folder: Path) -> None:
     blocks = read(path)
     halves = {"a": blocks[: len(blocks) // 2], "b": blocks[len(blocks) // 2 :]}
     with mf.Graph() as alone, LocalMesh(folder, name="hall") as mesh, mesh.node("hub") as hub:
-        subprocess.run(
-            ["meshfold", "rules", "apply", RULES, "--context", "hall"], check=True, stdout=subprocess.PIPE
-        )
+        subprocess.check_output(["meshfold", "rules", "apply", RULES, "--context", "hall"])
         # A graph that never fails shows what the gateways should report.
         watch(alone)
         expected = {output: alone.stream(output) for output in (powers, loud)}
@@ -48,9 +46,7 @@ def main(path: Path, folder: Path) -> None:
             for block in half:
                 alone.publish(sound, block)
                 hub.publish(sound, block).result()
-            same = [
-                next(results[powers]).value == event.value for event in expected[powers].blocking(timeout=0)
-            ]
+            same = [next(results[powers]).value == own.value for own in expected[powers].blocking(timeout=0)]
             alarms = [next(results[loud]).value for _ in expected[loud].blocking(timeout=0)]
             print(
                 f"{name} reports {sum(same)} of {len(same)} powers as without a failure,"
