@@ -67,7 +67,7 @@ REPEAT_S: Final = 3
 #: Seconds in which a supersession crosses the links, if they are connected.
 CROSSING_S: Final = 20
 #: The command in the advice for a consumer that has read superseded results, and the name of that consumer.
-_SEEK: Final = re.compile(r"`meshfold (consumer rewind (\S+) [^`]*)`")
+_REWIND: Final = re.compile(r"`meshfold (consumer rewind ([^\s`]+)[^`]*)`")
 
 
 def run_in_mesh(plan: Plan) -> Outcome:
@@ -232,7 +232,7 @@ class _Run:
                 active_s = site.elapsed_s
                 continue
             problems = [problem for problem in (await site.status()).problems if "superseded" in problem]
-            commands = [command for command, name in _SEEK.findall(" ".join(problems)) if name == reader]
+            commands = [command for command, name in _REWIND.findall(" ".join(problems)) if name == reader]
             if commands:
                 await site.command(f"{commands[0]} --yes")
                 self._outcome.rewound.add(reader)
