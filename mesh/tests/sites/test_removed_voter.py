@@ -113,7 +113,7 @@ async def test_no_secret_of_a_removed_voter_leads_to_a_later_key_or_token(
         _, earlier_link = await invite_site(mesh)
         earlier_node = await invite_node(mesh, f"before-{name}")
         thief = Thief(mesh.folder(name), tmp_path / name)
-        await change_voter(mesh, "remove", name)
+        await change_voter(mesh, "rm", name)
         _, later_link = await invite_site(mesh)
         later_node = await invite_node(mesh, f"after-{name}")
 
@@ -165,7 +165,7 @@ async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_tha
     with harbour.disconnect("relay"):
         await office.publish(ORDERS, "before", until="broker")
         await harbour.advance(5)
-        await change_voter(harbour, "remove", "hub-2")
+        await change_voter(harbour, "rm", "hub-2")
     await harbour.advance(50)
     await office.publish(ORDERS, "after")
     await engine.publish(FUEL, 2, time=2)
@@ -221,7 +221,7 @@ async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_
         await change_voter(harbour, "add", name)
     thief = Thief(harbour.folder("hub-2"), tmp_path / "stolen")
     await harbour.stop("hub-4")
-    await change_voter(harbour, "remove", "hub-2")
+    await change_voter(harbour, "rm", "hub-2")
     await harbour.start("hub-4")
     await harbour.command("control leader control --step-down")
     assert control_of(harbour, "hub-3").leads

@@ -31,7 +31,16 @@ from mesh.tests.support.linking import (
 )
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.separate_folders import founded
-from mesh.tests.support.storing import BLOBS, COUNTS, collect, eventually, restart_server, store, values
+from mesh.tests.support.storing import (
+    BLOBS,
+    COUNTS,
+    collect,
+    disable_clock_reports,
+    eventually,
+    restart_server,
+    store,
+    values,
+)
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
@@ -277,9 +286,10 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
 
 
 async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_again(
-    tmp_path: Path, relay: str
+    tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a power failure: the journal is on the disk, and the broker's last writes are not."""
+    disable_clock_reports(monkeypatch)
     async with (
         site(tmp_path, "oslo") as oslo,
         oslo.node("edge") as edge,
