@@ -101,7 +101,7 @@ def test_a_model_reads_no_other_file_and_no_server(tmp_path: Path, monkeypatch: 
     monkeypatch.chdir(tmp_path)
     (tmp_path / "secret").write_bytes(b"twelve bytes")
     thief = onnx.load_from_string(model(1))
-    weights = thief.bridge.graph.initializer[0]
+    weights = thief.graph.initializer[0]
     weights.ClearField("raw_data")
     weights.data_location = onnx.TensorProto.EXTERNAL
     weights.external_data.add(key="location", value="secret")
