@@ -76,6 +76,8 @@ def _exact_ns(duration: object) -> int | None:
 
 
 def _refusal(duration: object, name: str, fix: str) -> WiringError:
+    if isinstance(duration, str) and re.fullmatch(r"[0-9.]+ ?[A-Za-z]+", duration):
+        fix += f"; the units are {', '.join(_UNIT_NS)}"
     return WiringError(f"{name} cannot be {duration!r:.80}", fix=fix, item=name)
 
 

@@ -46,6 +46,7 @@ async def test_a_wrong_guess_names_the_right_way(simulated_mesh: SimulatedMesh) 
         (lambda: node.pipe(ORDERS).key_by("shop"), "such as field"),
         (lambda: node.pipe(ORDERS).group_by("shop"), "use `key_by`"),
         (lambda: node.pipe(ORDERS).threshold(100), "hysteresis"),
+        (lambda: node.pipe(ORDERS).tumbling_window("5min"), "the units are ns, us, ms, s, m, h, d"),
         (lambda: node.history(ORDERS, start="1d"), "use `since`"),
         (lambda: reply.to_pandas(), "await the reply"),
         (lambda: parse_event_id("shop/sales/orders"), "why --route"),
