@@ -35,6 +35,18 @@ MIB = 2**20
 #: The caller gets the errors of the first two. nats-py logs that of its reading task,
 #: and reconnects when its pings time out.
 EXEMPT = ("answering a request", ": closing", "Client._read_loop")
+#: These tasks make one request, so whether the test finds one depends on the speed of the machine. An error is
+#: raised in the task that waits for it, or is logged and ends only its pull consumer or lease.
+REQUESTS = (
+    "ClockCheck._recent_offset",
+    "PolicySigning._sign_next",
+    "RaftLog.put",
+    "Requester.ask",
+    "TaskClient._watch",
+    "._wait_ready",
+    ": keep-alive",
+    "pulling entries: pulling",
+)
 
 LEVEL = route("edge", "tank", "level", schema=Schema.float())
 
@@ -150,10 +162,10 @@ async def break_each_task(
                 parts = await app(node)
             session = parts_of(node)
             # The next success of a short task would clear its problem before it is seen.
-            monkeypatch.setattr(type(session.diagnostics.problems), "clear", lambda *args: None)
+            monkeypatch.setattr(type(session.diagnostics.problems), "clear", lambda *args, **options: None)
             for task, trap in tasks_of(node.name).items():
                 kind = kind_of(task, trap)
-                if task.done() or task.cancelling() or kind in broken or kind.endswith(EXEMPT):
+                if task.done() or task.cancelling() or kind in broken or kind.endswith(EXEMPT + REQUESTS):
                     continue
                 session.presence.heartbeats.failure = ""
                 bug = Bug(f"in {kind}")
