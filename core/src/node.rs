@@ -229,6 +229,8 @@ pub struct StageDescription {
     pub with: String,
     /// Current metrics.
     pub gauges: Vec<(&'static str, u64)>,
+    /// Whether its results have the devices of their inputs.
+    pub keeps_device: bool,
 }
 
 impl Node {
@@ -627,6 +629,10 @@ impl Stage {
             Run::Native(operator) => operator.sides(),
             Run::Foreign(_) => &[],
         }
+    }
+
+    pub(crate) fn keeps_device(&self) -> bool {
+        (self.keying.iter()).all(|keying| matches!(keying, Keying::Same | Keying::PerDevice))
     }
 
     pub(crate) fn gauges(&self) -> Vec<(&'static str, u64)> {

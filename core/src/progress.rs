@@ -125,6 +125,8 @@ pub enum News {
         /// See `Reached`.
         root: Tag,
     },
+    /// Undoes `Stopped`, because the producer may have run again without being heard.
+    Resumed,
 }
 
 /// How old an event may be when it is published.
@@ -210,7 +212,9 @@ impl News {
                     && source != ANY_SOURCE
             }
             Self::GapsEnd(_) | Self::Stopped | Self::Missing(_) => true,
-            Self::Retired(_) | Self::Replayed(_) | Self::Reset => source == ANY_SOURCE,
+            Self::Retired(_) | Self::Replayed(_) | Self::Reset | Self::Resumed => {
+                source == ANY_SOURCE
+            }
             Self::Complete
             | Self::Expects(_)
             | Self::Waits(_)
@@ -234,6 +238,7 @@ impl News {
                 | Self::Clock { .. }
                 | Self::Declared { .. }
                 | Self::Stopped
+                | Self::Resumed
                 | Self::Missing(_)
                 | Self::Retired(_)
                 | Self::Replayed(_)

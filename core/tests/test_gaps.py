@@ -327,6 +327,11 @@ def test_an_idle_key_is_named_with_its_age_and_ends_without_a_gap() -> None:
             Report().stopped().retired(START + 60 * S), [("all", 2), ("all", 1)], id="stopped and retired"
         ),
         pytest.param(
+            Report().stopped().resumed().retired(START + 60 * S),
+            [("all", 2, "partial"), ("all", 1)],
+            id="may have run again",
+        ),
+        pytest.param(
             Report().retired(START + 60 * S).replayed(START), [("all", 2), ("all", 1)], id="replayed"
         ),
     ],

@@ -14,6 +14,7 @@ use meshfold_core::origin::{ANY_SOURCE, BOUNDED, BY_DEVICE, BY_KEY, NONE, Origin
 use meshfold_core::progress::{News, Progress, Report};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use pyo3::types::PyDict;
 
 use crate::errors::error;
 use crate::event::Event;
@@ -233,17 +234,25 @@ pub(crate) fn progress_interval(graph: &GraphBase, number: u32) -> Option<i64> {
 }
 
 /// Return the reports of an announcer that come before the events since the last call, and those that come after them.
+///
+/// * `devices`: by tag, the device of each match of an input with placeholders
 #[pyfunction]
-#[pyo3(signature = (graph, number, siblings, resets=false))]
+#[pyo3(signature = (graph, number, siblings, resets=false, devices=None))]
 pub(crate) fn take_progress(
     graph: &GraphBase,
     number: u32,
     siblings: Vec<Tag>,
     resets: bool,
+    devices: Option<&Bound<'_, PyDict>>,
 ) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
+    let device_of = |route: Tag| {
+        let device = devices?.get_item(route).ok()??;
+        Some(device.extract::<String>().ok()?.into())
+    };
     let mut state = graph.state();
     let announcer = state.engine.announcer(number);
-    let reports = announcer.map(|(announcer, epoch)| announcer.take(epoch, &siblings, resets));
+    let reports =
+        announcer.map(|(announcer, epoch)| announcer.take(epoch, &siblings, resets, &device_of));
     reports.unwrap_or_default().into()
 }
 

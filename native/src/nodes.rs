@@ -111,6 +111,7 @@ fn describe(py: Python<'_>, graph: &GraphBase, node: Description) -> PyResult<Op
                 .unwrap_or_else(|_| PyDict::new(py))
                 .unbind(),
             gauges: gauges.unbind(),
+            keeps_device: stage.keeps_device,
         });
     }
     let input = |(at, stage, port): &(usize, usize, &str)| {

@@ -188,6 +188,10 @@ impl Report {
         add(this, ANY_SOURCE, News::Stopped)
     }
 
+    fn resumed(this: Chained<'_>) -> Chained<'_> {
+        add(this, ANY_SOURCE, News::Resumed)
+    }
+
     fn ended(mut this: Chained<'_>, name: u64, source: u64) -> Chained<'_> {
         this.0.entries.push((source, name, News::Ended));
         this
@@ -307,9 +311,10 @@ pub(crate) fn replayed_since(data: &[u8]) -> Option<i64> {
     })
 }
 
-/// Return whether a report has `Report.stopped`. False if it is malformed.
+/// Return whether a report has `Report.stopped`, which is about its whole producer. False if it is malformed.
 #[pyfunction]
 pub(crate) fn has_stopped(data: &[u8]) -> bool {
     let all = progress::Report::decode(data, (Tag::default(), Tag::default()), None);
-    all.is_some_and(|all| all.iter().any(|progress| progress.news == News::Stopped))
+    let mut all = all.iter().flatten();
+    all.any(|progress| progress.news == News::Stopped && progress.origin.source == ANY_SOURCE)
 }

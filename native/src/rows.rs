@@ -92,6 +92,8 @@ row! {
         kind: String,
         config: Py<PyDict>,
         gauges: Py<PyDict>,
+        /// whether its results have the devices of their inputs
+        keeps_device: bool,
     }
 }
 

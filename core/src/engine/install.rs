@@ -235,6 +235,7 @@ impl Engine {
             kind: stage.kind.clone(),
             with: stage.with.to_string(),
             gauges: stage.gauges(),
+            keeps_device: stage.keeps_device(),
         };
         let inputs = node.inputs.iter().map(|(edge, stage, port)| {
             let name = node

@@ -5,12 +5,13 @@
 //! also waits for an origin that is offline.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Operator, Out, ROUTE_WRITERS, Table, load, save};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
-use crate::gap::{Cause, Gap};
+use crate::gap::{Cause, Gap, Scope};
 use crate::origin::{ANY_SOURCE, OriginId, WriterId};
 use crate::progress::{News, Progress, REPORT_ENTRIES_MAX, Report, SKEW_MAX};
 
@@ -28,6 +29,8 @@ const GAPS_MAX: usize = 256;
 const KEYED_ENTRIES_MAX: usize = 1024;
 
 type Entries = Vec<(OriginId, News)>;
+/// Returns the device of the input route with a tag, if it is the match of a route with placeholders.
+type DeviceOf<'a> = &'a dyn Fn(Tag) -> Option<Arc<str>>;
 
 /// The order of the statements of a writer in a report.
 const RESUMED: u8 = 0;
@@ -173,10 +176,23 @@ impl Announcer {
         all.partition(|(_, news)| matches!(news, News::Gap(gap) if !gap.is_filled))
     }
 
+    /// Confine the gaps of writers to the devices of their routes, because a history cannot tell which keys a writer has.
+    fn name_devices(&self, entries: &mut Entries, device_of: DeviceOf<'_>) {
+        for (origin, news) in entries {
+            if let News::Gap(gap) = news
+                && gap.scope == Scope::Writer
+                && !self.watermarks.state.has_shared_keys
+                && let Some(device) = device_of(origin.route)
+            {
+                gap.scope = Scope::Device(device);
+            }
+        }
+    }
+
     /// Return the entries that end the gaps of retired writers.
     ///
     /// A reader may have merged the gaps of many writers with those of all others. Then all end, and are stated again.
-    fn take_gaps_ends(&mut self) -> Vec<(u64, u64, News)> {
+    fn take_gaps_ends(&mut self, device_of: DeviceOf<'_>) -> Vec<(u64, u64, News)> {
         let ends = std::mem::take(&mut self.gaps_ends);
         let entry = |writer: WriterId, news| (writer.origin(0).in_output().source, 0, news);
         if ends.len() <= ROUTE_WRITERS && ends.keys().all(|writer| writer.source != ANY_SOURCE) {
@@ -185,7 +201,10 @@ impl Announcer {
         }
         let last = ends.into_values().fold(i64::MIN, i64::max);
         let remaining = self.watermarks.gaps(..).filter(|(_, gap)| gap.until > last);
-        let remaining = remaining.map(|(writer, gap)| entry(writer, News::Gap(gap.clone())));
+        let remaining = remaining.map(|(writer, gap)| (writer.origin(0), News::Gap(gap.clone())));
+        let mut remaining: Entries = remaining.collect();
+        self.name_devices(&mut remaining, device_of);
+        let remaining = (remaining.into_iter()).map(|(origin, news)| entry(origin.writer(), news));
         let end = (ANY_SOURCE, 0, News::GapsEnd(last));
         std::iter::once(end).chain(remaining).collect()
     }
@@ -194,21 +213,28 @@ impl Announcer {
     ///
     /// * `siblings`: the producers of the other partitions
     /// * `resets`: whether they replace all earlier reports. See `News::Reset`
-    pub fn take(&mut self, epoch: u16, siblings: &[Tag], resets: bool) -> [Vec<Vec<u8>>; 2] {
+    pub fn take(
+        &mut self,
+        epoch: u16,
+        siblings: &[Tag],
+        resets: bool,
+        device_of: DeviceOf<'_>,
+    ) -> [Vec<Vec<u8>>; 2] {
         self.has_reported &= !resets;
         let mut out = Out::default();
         self.keep_step();
         self.watermarks.repeat(!self.has_reported, &mut out);
         let repeated = out.progress.into_iter();
         (self.pending).extend(repeated.map(|(_, progress)| (progress.origin, progress.news)));
-        let (gaps, filled) = self.take_gaps();
+        let (mut gaps, filled) = self.take_gaps();
+        self.name_devices(&mut gaps, device_of);
         (self.has_reported, self.has_ended, self.has_events) = (true, false, false);
 
         let named =
             |(origin, news): (OriginId, News)| (origin.in_output().source, origin.name, news);
         let mut before = Vec::from_iter(resets.then_some((ANY_SOURCE, 0, News::Reset)));
         before.extend(self.urgent.drain(..).chain(gaps).map(named));
-        before.extend(self.take_gaps_ends());
+        before.extend(self.take_gaps_ends(device_of));
         let mut after: Vec<_> = siblings
             .iter()
             .map(|tag| (0, 0, News::Expects(*tag)))

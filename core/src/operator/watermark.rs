@@ -89,7 +89,7 @@ pub(super) struct State {
     /// The gaps that end at or before this time are accepted.
     pub(super) accepted_until: i64,
     /// Whether it has had a key that any origin may write.
-    has_shared_keys: bool,
+    pub(super) has_shared_keys: bool,
     /// Whether a key has been due in an open gap.
     has_given_up: bool,
     /// Whether a gap ends with the next event of its writer.

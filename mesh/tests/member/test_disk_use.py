@@ -26,7 +26,7 @@ from meshfold_mesh.base.files import FileWriter
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, RetireMember
 from meshfold_security import NodeKeys
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_server("real disk writes")]
@@ -66,7 +66,7 @@ async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> Non
     grant = signed(mesh, "outsider", LEVEL.address, Action.META_READ)
     await ask(GRANT_ISSUE, IssueGrant(grant.raw), WAIT_S)
     await ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), WAIT_S)
-    await ask(MEMBER_RETIRE, MemberSelector("outsider"), WAIT_S)
+    await ask(MEMBER_RETIRE, RetireMember("outsider"), WAIT_S)
     await until(lambda: parts_of(edge).trust.policy_epoch == parts_of(hub).trust.policy_epoch)
 
 

@@ -14,7 +14,7 @@ from meshfold_mesh.member.member_list import ListedMember, MemberList, MemberLis
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.member_subscriber import MemberSubscriber
 from meshfold_mesh.protocol.discovery import ALIVE, MemberChanges, MemberListVersion
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, RetireMember
 
 pytestmark = pytest.mark.slow
 
@@ -93,7 +93,7 @@ async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
         query = MemberListVersion("", 0, wait=True)
         answer = asyncio.ensure_future(parts_of(hub).responder._find(ALIVE.name).handler(identity, query))
         await until(waits.is_set)
-        await parts_of(operator).voter_client.ask(MEMBER_RETIRE, MemberSelector("panel"), WAIT_S)
+        await parts_of(operator).voter_client.ask(MEMBER_RETIRE, RetireMember("panel"), WAIT_S)
         await until(lambda: parts_of(hub).trust.is_retired(identity))
         changes.set()
         with pytest.raises((GrantDenied, GrantRevoked)):

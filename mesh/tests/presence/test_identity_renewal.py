@@ -26,7 +26,7 @@ from meshfold_mesh.member.enrolment.local_enrolment import IDENTITY_MS
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, RetireMember
 from meshfold_mesh.transport.login import jwt_expiry_s
 from meshfold_mesh.voter.state.credential_renewal import RenewalResult
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
@@ -220,6 +220,6 @@ async def test_a_retired_nodes_identity_is_not_renewed(mesh: LocalMesh, tmp_path
         assert control.renewal.renew(old, [], 0, login=False).identity != b""
         await until(lambda: f"member/{old.tag.hex()}" in control.log.state.values)
         await parts_of(operator).requester.ask(
-            parts_of(hub).me.identity, MEMBER_RETIRE, MemberSelector("guest"), WAIT_S
+            parts_of(hub).me.identity, MEMBER_RETIRE, RetireMember("guest"), WAIT_S
         )
         assert control.renewal.renew(old, [], 0, login=False) == RenewalResult()

@@ -102,7 +102,7 @@ def entry_cases() -> list[Case]:
         ("no events", pack([seal(count=0)]), "limit"),
         ("numbers up to 2^63", pack([seal(first_seq=2**63 - 1)]), "limit"),
         ("a report with events", pack([seal(schema_id=b"progress")]), "limit"),
-        ("a report with the number 7", pack([seal(schema_id=b"progress", count=0, first_seq=7)]), "limit"),
+        ("a report with the number 9", pack([seal(schema_id=b"progress", count=0, first_seq=9)]), "limit"),
         ("a producer id of 8 bytes", pack([seal(meta=changed(bytes(17), 8, 8))]), "format"),
         ("a position that is cut off", pack([seal(meta=full.wrap(b"")[:-1])]), "short"),
     )
@@ -195,7 +195,7 @@ def report_cases() -> list[Case]:
         ("a further byte", "00 00 00"),
         ("cut off", "00 01 00 00 06"),
         ("the epoch 65,536", "808004 00"),
-        ("an unknown kind", "00 01 00 00 16"),
+        ("an unknown kind", "00 01 00 00 18"),
         ("a gap with the cause of an outage", Report().gap(Gap("not_measured", 1, 2)).encode().hex()),
         ("an outage with another cause", f"00 01 01 00 15 03 0c 00 02 04 00 {TAG.hex()} 06 08 00"),
         ("the reserved kind", "00 01 00 00 0d 00 00"),
@@ -215,6 +215,7 @@ def report_cases() -> list[Case]:
         ),
         valid("waits and stored", Report().waits(1).stored(2), [0, 0, "waits", 1], [0, 0, "stored", 2]),
         valid("ended and stopped", Report().ended(1, 2).stopped(), [2, 1, "ended"], [ALL, 0, "stopped"]),
+        valid("resumed", Report().resumed(), [ALL, 0, "resumed"]),
         valid("missing", Report().missing(True), [ALL, 0, "missing", True]),
         valid(
             "a successor", Report().retired(1).replayed(2), [ALL, 0, "retired", 1], [ALL, 0, "replayed", 2]

@@ -64,6 +64,8 @@ KINDS = {
     19: ("reset", "", "all"),
     20: ("keeps", "", "one"),
     21: ("outage", "uint uint scope int int bool tag int int string?", "one"),
+    22: ("declared", "int int tag", "one"),
+    23: ("resumed", "", "all"),
 }
 VARIANTS = {
     "age": [("declared", "int"), ("not declared", ""), ("unbounded", "")],
@@ -118,7 +120,7 @@ def entry(case: Fields) -> Fields:
         first = head["seq"]
         count = head["n_events"]
         if raw[72:80] == b"progress":
-            need(count == 0 and 1 <= first <= 6, "limit")
+            need(count == 0 and 1 <= first <= 8, "limit")
         else:
             need(first > 0 and count > 0 and first + count < 2**63, "limit")
         plain = sections(case, raw, head, digest, "d")

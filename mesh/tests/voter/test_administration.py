@@ -41,6 +41,7 @@ from meshfold_mesh.protocol.members import (
     NODE_DECIDE,
     ChooseCopy,
     MemberSelector,
+    RetireMember,
 )
 from meshfold_mesh.protocol.node_queries import (
     AUDIT,
@@ -84,7 +85,7 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
             (KEY_ROTATE, RotateKey(SECRET.address)),
             (KEY_SHRED, ShredKey(SECRET.address, epoch=0)),
             (KEY_LIST, NOTHING),
-            (MEMBER_RETIRE, MemberSelector("operator")),
+            (MEMBER_RETIRE, RetireMember("operator")),
             (MEMBER_REMOVE, MemberSelector("operator")),
             (NODE_DECIDE, ChooseCopy("hub", incarnation="00" * 8)),
             (GROUP_STEP_DOWN, StepDown("line-7")),

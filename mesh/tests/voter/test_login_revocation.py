@@ -32,7 +32,7 @@ from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.credentials import MemberKeys
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, RetireMember
 from meshfold_mesh.transport import Login, NatsTransport
 from meshfold_mesh.transport.broker import Permissions
 from meshfold_mesh.transport.broker.jwt import _sign, key_text, mint_user
@@ -189,7 +189,7 @@ async def test_a_retired_node_gets_in_with_no_login_and_a_new_server_is_told(
         logins = [(folder.path / name).read_text() for name in ("login.jwt", "narrow.jwt")]
         assert not await refused(client_of(mesh, folder, logins[1]))
         await parts_of(operator).requester.ask(
-            parts_of(hub).me.identity, MEMBER_RETIRE, MemberSelector("guest"), timeout_s=WAIT_S
+            parts_of(hub).me.identity, MEMBER_RETIRE, RetireMember("guest"), timeout_s=WAIT_S
         )
         for jwt in logins:
             await until_refused(lambda jwt=jwt: client_of(mesh, folder, jwt))  # type: ignore[misc]

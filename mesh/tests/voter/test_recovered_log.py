@@ -8,7 +8,7 @@ from mesh.tests.support.node_parts import control_of, parts_of
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold_consensus.repair import discard_damage
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, RetireMember
 
 pytestmark = pytest.mark.slow
 
@@ -19,7 +19,7 @@ async def test_the_policy_does_not_go_back_with_the_log(mesh: LocalMesh) -> None
             pass
         (log,) = mesh.state_dir.glob("voter/*/raft/log.*")
         length = log.stat().st_size
-        await operator.admin.query(MEMBER_RETIRE, MemberSelector("outsider"), timeout=WAIT_S)
+        await operator.admin.query(MEMBER_RETIRE, RetireMember("outsider"), timeout=WAIT_S)
         store = control_of(hub).policy_store
         await until(lambda: parts_of(hub).trust.policy.record.revoked)
         before = store.record

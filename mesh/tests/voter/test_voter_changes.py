@@ -25,7 +25,7 @@ from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, RetireMember
 from meshfold_mesh.voter.grants.former_issuers import SERVED_KEY
 from meshfold_mesh.voter.rebuild import rebuild
 from meshfold_security import AT_ONCE, Authority
@@ -310,7 +310,7 @@ async def test_nodes_follow_a_second_rebuild_from_the_same_copy_and_it_keeps_the
             await machines.start("hub")
             async with machines.operator() as operator:
                 await parts_of(operator).voter_client.ask(
-                    MEMBER_RETIRE, MemberSelector(f"gone-{number}"), WAIT_S
+                    MEMBER_RETIRE, RetireMember(f"gone-{number}"), WAIT_S
                 )
             await until(lambda: edge.trust.policy.record == machines.control("hub").policy_store.record)
             assert edge.trust.policy.record.revoked > before.revoked
@@ -331,7 +331,7 @@ async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not
         await until(lambda: bridge.counters["delivered"])
         await until(lambda: parts.trust.directory.alive(parts_of(edge).me.identity.tag))
         before = parts.trust.policy_epoch
-        await asyncio.gather(*(ask(MEMBER_RETIRE, MemberSelector("edge"), WAIT_S) for _ in range(3)))
+        await asyncio.gather(*(ask(MEMBER_RETIRE, RetireMember("edge"), WAIT_S) for _ in range(3)))
         assert parts.trust.policy_epoch == before + 1
         await until(
             lambda: parts_of(operator).bridges.incoming[COUNT.address].flow("operator")[0].unknown_tail

@@ -20,7 +20,7 @@ from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.node.startup import ALONE_S
-from meshfold_mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, MemberSelector, PutInvite
+from meshfold_mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, PutInvite, RetireMember
 from meshfold_mesh.transport.broker import EmbeddedServer
 
 pytestmark = pytest.mark.slow
@@ -72,7 +72,7 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(
         await machines.stop("guest")
         await machines.lead("hub-2")
         async with machines.operator("hub-3") as operator:
-            await parts_of(operator).voter_client.ask(MEMBER_RETIRE, MemberSelector("guest"), WAIT_S)
+            await parts_of(operator).voter_client.ask(MEMBER_RETIRE, RetireMember("guest"), WAIT_S)
         await until(lambda: "logins" in machines.control("hub-3").log.state.values)
         await machines.stop(*NAMES)
         machines.server.stop()

@@ -20,7 +20,7 @@ from meshfold.mesh import Node
 from meshfold_core.model.problems import PROBLEMS_MAX
 from meshfold_mesh.node.apps.runner import run_node
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, RetireMember
 from meshfold_mesh.protocol.problem import LISTED_MAX, ProblemKind
 from meshfold_ops.cli.node_run import _with_traceback
 
@@ -168,7 +168,7 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
         assert any("lost is silent" in problem for problem in await told_by(hub))
         async with machines.operator() as operator:
             assert "lost: it fell silent" in (await operator.diagnostics.audit_flow()).silent
-            await parts_of(operator).voter_client.ask(MEMBER_RETIRE, MemberSelector("lost"), WAIT_S)
+            await parts_of(operator).voter_client.ask(MEMBER_RETIRE, RetireMember("lost"), WAIT_S)
         await until(lambda: expected() == {"late"} and not parts_of(hub).voter.silent_members())
 
 

@@ -299,7 +299,7 @@ class Opener(ForkGuarded):
         if (header.address_tag, header.sender_tag) != (bound.tag, sender.tag):
             raise FrameRejected("route", "not a stored frame of this route and sender")
         if header.schema_id == PROGRESS_SCHEMA:
-            if header.n_events or header.first_seq not in range(1, 7):
+            if header.n_events or header.first_seq not in range(1, 9):
                 raise FrameRejected("limit", "a progress report with sequence numbers")
         elif not 0 < header.first_seq < header.first_seq + header.n_events < 2**63:
             raise FrameRejected("limit", "the frame has no events, or impossible sequence numbers")

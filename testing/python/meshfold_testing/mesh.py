@@ -307,7 +307,7 @@ class SimulatedMesh:
     async def replace(self, who: Who, app: App | Path | None = None) -> Node:
         """Kill and retire a node, and start a new member with the same name and an empty state directory.
 
-        Raises the same errors as `start`.
+        For a planned replacement, which leaves no gap, call `stop` first. Raises the same errors as `start`.
 
         :param app: a different app to run from now on. A new `GatewayApp` has sources without old readings
         """

@@ -193,7 +193,7 @@ class Writer:
         stored = [(ns, entry) for ns, entry in self._store.entries if entry.producer == self.producer]
         routes = {entry.route for _, entry in stored if entry.events}
         self._inherited = {e.route: Gap("retired", ns, now_ns) for ns, e in stored if e.route in routes}
-        self.state(Report().retired(now_ns))
+        self.state(Report().resumed().retired(now_ns))
         self._store.add(self._outbox)
         self._store.retirements += self._outbox
         self._reports = {}

@@ -101,9 +101,14 @@ impl Watermarks {
         };
         // A key waits for its only writer, however far behind that is.
         let has_one_writer = count == 1 && !source.is_shared;
-        let applies = |gap: &Gap| {
-            !(has_one_writer && gap.cause == Cause::Behind && gap.scope == Scope::Writer)
+        let is_of_writer = |gap: &Gap| match gap.scope {
+            Scope::Writer => true,
+            // See `Announcer::name_devices`.
+            Scope::Device(_) => (self.gaps.of(writers[0]..=writers[0])).any(|(_, own)| own == gap),
+            _ => false,
         };
+        let applies =
+            |gap: &Gap| !(has_one_writer && gap.cause == Cause::Behind && is_of_writer(gap));
         let found = self
             .gaps
             .find(source)

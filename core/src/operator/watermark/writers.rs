@@ -140,6 +140,13 @@ impl Watermarks {
                     self.tell(own.1.origin(0), News::Stopped, out);
                 }
             }
+            News::Resumed => {
+                for own in self.writers_in(writer) {
+                    if let Some(known) = self.writers.get_mut(&own) {
+                        known.has_stopped = false;
+                    }
+                }
+            }
             News::WrittenBefore(limit) => {
                 let ends_at = out.storage_time().saturating_add(HOUR);
                 self.state.limits_end_at = self.state.limits_end_at.max(ends_at);

@@ -37,7 +37,7 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     #: the cause of a gap before its next frame, if the reader has passed events without returning them
     skipped: str = ""
     #: the name of `writer`, and from which event time a successor with that name replays its events. That is
-    #: `NEVER` if it has stopped with nothing left to send
+    #: `NEVER` if its silence is never a gap, as with a caller of `append`
     name: str = ""
     replayed_ns: int | None = None
     #: when it was retired. It is 0 again once the node of the reader has continued it
@@ -53,7 +53,18 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     missing: int = 0
     #: for a route of another site: `Batch.home_ns` of the frame that `stored_ns` is about
     home_ns: int = 0
-    #: the times of the last route statement's writers, which the reader has compared with its frames
+    #: For route statements: the times of the last one's writers, which the reader has compared with its
+    #: frames. For a producer: the time with which its retirement is compared, which is
+    #: `complete_until_ns`
     compared_ns: tuple[int, ...] = ()
     #: for a producer group: its id, followed by the tag of the node that has signed the last frame
     member: bytes = b""
+
+    @property
+    def complete_until_ns(self) -> int:
+        """Up to when a retirement leaves no gap. It is 0 unless the producer has nothing left to send."""
+        return self.compared_ns[0] if self.compared_ns else 0
+
+    def complete_until(self, time_ns: int) -> ProducerState:
+        """Return it with another `complete_until_ns`."""
+        return msgspec.structs.replace(self, compared_ns=(time_ns,) if time_ns else ())

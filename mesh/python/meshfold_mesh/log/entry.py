@@ -35,6 +35,9 @@ __all__ = (
     "RETIREMENT_SEQ",
     "SNAPSHOT_SCHEMA",
     "STATEMENT_SEQ",
+    "STOP_LEVEL",
+    "STOP_SEQ",
+    "TASK_STOP_SEQ",
     "VOTER_SCHEMA_TAG",
     "WITH_GAPS_SEQ",
     "EntryHeader",
@@ -57,6 +60,7 @@ __all__ = (
     "is_retirement",
     "is_snapshot",
     "is_statement",
+    "is_stop",
     "pack",
     "progress_batch",
     "schema_tag_of",
@@ -100,6 +104,11 @@ RETIREMENT_SEQ: Final = 4
 WITH_GAPS_SEQ: Final = 5
 #: That of a voter's route statement.
 STATEMENT_SEQ: Final = 6
+#: Those of the last report of a node, and of one of its tasks, that stops with nothing left to send. They
+#: exist from the format level `STOP_LEVEL` on.
+STOP_SEQ: Final = 7
+TASK_STOP_SEQ: Final = 8
+STOP_LEVEL: Final = 4
 #: The bits that hold the length of the producer id, and those that announce the parts of a position.
 _ID_BITS: Final = 24
 _WITH_EVENT: Final = 32
@@ -178,6 +187,11 @@ def is_replaceable(header: Header) -> bool:
 def is_retirement(header: Header) -> bool:
     """Return whether a frame claims to be a voter's report of retired writers."""
     return header.schema_id == PROGRESS_SCHEMA and header.first_seq == RETIREMENT_SEQ
+
+
+def is_stop(header: Header) -> bool:
+    """Return whether a frame says that its producer stops with nothing left to send."""
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq in (STOP_SEQ, TASK_STOP_SEQ)
 
 
 def is_statement(header: Header) -> bool:

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
+from meshfold_core.errors import ConfigError
 from meshfold_core.model.registry import Action
+from meshfold_core.record_codec import EarlierShape
 from meshfold_mesh.protocol.access import Access, Administers, Either, Holds, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.gateways import RolloutState
@@ -23,6 +25,7 @@ __all__ = (
     "MEMBER_REMOVE",
     "MEMBER_RETIRE",
     "NODE_DECIDE",
+    "ROUTES_LISTED_MAX",
     "ChooseCopy",
     "InviteList",
     "InviteRow",
@@ -33,9 +36,14 @@ __all__ = (
     "RecordedMember",
     "RecordedMembers",
     "RejectedCopies",
+    "RetireMember",
     "RetiredMember",
+    "RetirementGaps",
     "WithdrawInvite",
 )
+
+#: The routes in each list of `RetirementGaps`.
+ROUTES_LISTED_MAX: Final = 64
 
 
 class MemberName(Record, frozen=True):
@@ -88,12 +96,47 @@ class MemberSelector(ChangeRequest, frozen=True):
     node: str
 
 
-class RetiredMember(RecordedMember, frozen=True, kw_only=True):
-    """A member that is revoked from this policy epoch on."""
+class RetireMember(MemberSelector, frozen=True):
+    """Retires a member, unless it is retired."""
 
+    #: the operator confirms that it has no events that the broker lacks
+    nothing_unsent: bool = False
+
+
+def _without_confirmation(request: RetireMember) -> MemberSelector:
+    if request.nothing_unsent:
+        raise ConfigError(
+            "--nothing-unsent needs format level 4",
+            fix="first run: meshfold upgrade finish",
+            item=request.node,
+        )
+    return MemberSelector(request.node)
+
+
+class RetirementGaps(Record, frozen=True):
+    """The routes on which a retirement leaves a gap. Each list has only the first ones."""
+
+    #: whether an operator has confirmed that the member has no unsent events
+    is_confirmed: bool
+    #: when its last entry was stored; 0 if it has never had events on a route with a history
+    last_entry_ms: int
+    #: those for which it may have unsent events
+    unsent: list[str]
+    #: those for which its pipelines may have had unfinished results. A confirmation does not remove these
+    unfinished: list[str]
+
+
+class _RetiredMemberV3(RecordedMember, frozen=True, kw_only=True):
     policy_epoch: int
     #: ids of the open tokens that admitted it, or would admit a node of its name
     tokens: list[str]
+
+
+class RetiredMember(_RetiredMemberV3, frozen=True, kw_only=True):
+    """A member that is revoked from this policy epoch on."""
+
+    #: None if they are not known
+    gaps: RetirementGaps | None = None
 
 
 class ChooseCopy(ChangeRequest, frozen=True):
@@ -179,13 +222,17 @@ MEMBER_APPROVE: Final = Call(
 )
 MEMBER_RETIRE: Final = Call(
     "member_retire",
-    MemberSelector,
+    RetireMember,
     SignedChange[RetiredMember],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
     access=Access(Administers("retire a member")),
+    request_since=4,
+    response_since=4,
+    earlier_requests=[EarlierShape(3, MemberSelector, downgrade=_without_confirmation)],
+    earlier_responses=[EarlierShape(3, SignedChange[_RetiredMemberV3])],
 )
 MEMBER_REMOVE: Final = Call(
     "member_rm",

@@ -6,23 +6,33 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import EarlierShape, VersionedCodec
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_mesh.protocol.producer_groups import GROUPS_MAX
 
-__all__ = ("RETIRED_MAX", "RETIREMENTS", "VOTERS_GROUP", "WHOLE_SITE", "Retirements")
+__all__ = (
+    "CONFIRMED_MAX",
+    "RETIRED_MAX",
+    "RETIREMENTS",
+    "VOTERS_GROUP",
+    "WHOLE_SITE",
+    "Retirements",
+    "complete_until_ns",
+)
 
 #: The writers in one entry.
 RETIRED_MAX: Final = 1024
+#: The writers with a confirmation that a reader learns when it begins.
+CONFIRMED_MAX: Final = 4096
+#: For this long after it has stopped with nothing left to send, a node is taken not to have run again.
+STOPPED_NS: Final = 3600 * 10**9
 #: In a mirror, it takes the place of a tag and means all writers.
 WHOLE_SITE: Final = b""
 #: In the groups of a voucher, it says that the signer is or was a voter. No node can join it.
 VOTERS_GROUP: Final = b"voters"
 
 
-class Retirements(msgspec.Struct, array_like=True):
-    """When writers of a route were retired."""
-
+class _RetirementsV3(msgspec.Struct, array_like=True):
     #: in ns since 1970, by tag
     times_ns: Annotated[dict[bytes, Int64], msgspec.Meta(max_length=RETIRED_MAX)]
     #: By the id of each group in which they could run a consumer: the producers of its tasks that write the
@@ -31,4 +41,21 @@ class Retirements(msgspec.Struct, array_like=True):
     continued: Annotated[dict[bytes, list[bytes]], msgspec.Meta(max_length=GROUPS_MAX)] = {}
 
 
-RETIREMENTS: Final = Codec("log.retirements", Retirements)
+class Retirements(_RetirementsV3):
+    """When writers of a route were retired."""
+
+    #: those of which an operator has confirmed that they have no unsent events
+    confirmed: Annotated[list[bytes], msgspec.Meta(max_length=RETIRED_MAX)] = []
+
+
+RETIREMENTS: Final = VersionedCodec(
+    "log.retirements", Retirements, since=4, earlier=[EarlierShape(3, _RetirementsV3)]
+)
+
+
+def complete_until_ns(hlc: int, stored_ns: int) -> int:
+    """Return until when a retirement leaves no gap, if the last frame of a producer says that it stops.
+
+    The frame may have been stored, or stored again, long after it was signed.
+    """
+    return min((hlc >> 16) * 10**6, stored_ns) + STOPPED_NS

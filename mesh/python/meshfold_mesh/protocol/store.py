@@ -11,6 +11,7 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, Secrecy
+from meshfold_core.record_codec import EarlierShape
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.base.durations import duration_text
@@ -480,9 +481,7 @@ class Generation(Record, frozen=True):
     attested_seq: int = 0
 
 
-class FollowResponse(Record, frozen=True):
-    """A new JetStream consumer."""
-
+class _FollowResponseV3(Record, frozen=True):
     #: the number of messages that were pending when it was created
     backlog: int
     since_ns: int = 0
@@ -500,6 +499,13 @@ class FollowResponse(Record, frozen=True):
     #: True if new rules can still move its routes to another stream, and the voters could not delete it then,
     #: because a degraded cluster does not list it. While it delivers nothing, the reader replaces it
     is_temporary: bool = False
+
+
+class FollowResponse(_FollowResponseV3, frozen=True):
+    """A new JetStream consumer."""
+
+    #: the retired writers of which an operator has confirmed that they have no unsent events
+    confirmed: list[_Tag] = []
 
 
 class ProofQuery(Record, frozen=True):
@@ -634,6 +640,8 @@ DURABLE_FOLLOW: Final = Call(
     changes_mesh=False,
     work=500,
     access=Access(UsesStore("routes"), scope="Only entries from the time of the sender's permission"),
+    response_since=4,
+    earlier_responses=[EarlierShape(3, _FollowResponseV3)],
 )
 DURABLE_PULL: Final = Call(
     "durable_pull",

@@ -20,7 +20,13 @@ from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.members import MEMBER, MEMBER_LIST, MEMBER_RETIRE, MemberName, MemberSelector
+from meshfold_mesh.protocol.members import (
+    MEMBER,
+    MEMBER_LIST,
+    MEMBER_RETIRE,
+    MemberName,
+    RetireMember,
+)
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import (
     VOTER_APPOINT,
@@ -155,7 +161,7 @@ class VoterAdmin:
         await self._drive(partial(self._retire, old))
 
     async def _retire(self, name: str) -> None:
-        await self._voter_client.ask(MEMBER_RETIRE, MemberSelector(name))
+        await self._voter_client.ask(MEMBER_RETIRE, RetireMember(name))
 
     async def _query(self, request: ChangeVoters) -> str:
         progress = await self._voter_client.ask(VOTER_CHANGE, request)

@@ -121,7 +121,16 @@ class VoterServices:
         )
         self._grants = grants
         self.rollout = Rollout(me, trust, requester, responder, leader, control)
-        MemberHandlers(me, trust, leader, control, self.expected, self.rollout, grants.revoking)
+        MemberHandlers(
+            me,
+            trust,
+            leader,
+            control,
+            self.expected,
+            self.rollout,
+            grants.revoking,
+            find_gaps=self.store.retirement_gaps.find,
+        )
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -20,6 +21,7 @@ from meshfold_mesh.protocol.members import (
     RecordedMembers,
     RejectedCopies,
     RetiredMember,
+    RetireMember,
 )
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.revisions import revision_text
@@ -28,6 +30,9 @@ if TYPE_CHECKING:
     from meshfold_security import PolicyRecord
 
 __all__ = ("approve", "decide", "ls", "retire", "rm")
+
+#: The routes that a line names.
+ROUTES_SHOWN: Final = 3
 
 MemberArgument = Annotated[str, typer.Argument(help="name, id or id prefix of a member")]
 
@@ -73,8 +78,51 @@ def approve(call: Invocation, node: MemberArgument) -> None:
     )
 
 
+def _some(routes: list[str]) -> str:
+    return ", ".join(routes[:ROUTES_SHOWN]) + (" and others" if routes[ROUTES_SHOWN:] else "")
+
+
+def _gap_lines(retired: RetiredMember) -> Iterator[str]:
+    from meshfold_security.identity import utc
+
+    if (gaps := retired.gaps) is None:
+        yield "events that it had recorded and not sent will not be accepted, so it may leave a gap"
+        return
+    last = utc(gaps.last_entry_ms)
+    if gaps.unsent:
+        yield f"it leaves a gap on {_some(gaps.unsent)}, because it has not stopped cleanly in the last hour"
+        yield (
+            f"if it has sent all that it has recorded (its last entry is from {last}):"
+            f" meshfold node retire {retired.id} --nothing-unsent"
+        )
+    if gaps.unfinished:
+        yield (
+            f"it leaves a gap on {_some(gaps.unfinished)}, because its pipelines may have had open windows or"
+            " unprocessed input"
+        )
+    if gaps.unsent or gaps.unfinished:
+        return
+    if not gaps.last_entry_ms:
+        yield "it leaves no gap, because no route with a history has events of its own"
+    elif gaps.is_confirmed:
+        yield "it leaves no gap, because an operator has confirmed that it has nothing unsent"
+        yield "if its gap has already tainted the results of a pipeline: meshfold consumer rewind NAME"
+    else:
+        yield f"it leaves no gap, because it had nothing left to send at {last}"
+
+
 @on_mesh
-def retire(call: Invocation, node: MemberArgument) -> None:
+def retire(
+    call: Invocation,
+    node: MemberArgument,
+    nothing_unsent: Annotated[
+        bool,
+        typer.Option(
+            "--nothing-unsent",
+            help="confirm permanently that it has sent all that it has recorded",
+        ),
+    ] = False,
+) -> None:
     """Retire a member permanently.
 
     Its grants, leases and consumers are terminated, and all keys that it held are rotated. This cannot be
@@ -82,6 +130,10 @@ def retire(call: Invocation, node: MemberArgument) -> None:
 
     Events that the node has recorded but not yet sent will never be accepted. If you need them, let the node
     send them first.
+
+    The time from its last entry to now is a gap, which taints results. There is none if the node has stopped
+    cleanly within the last hour, or with --nothing-unsent. You can also confirm that later: repeat the
+    command with that option, and rewind the pipelines.
 
     Example: meshfold node retire edge-1
     """
@@ -92,11 +144,12 @@ def retire(call: Invocation, node: MemberArgument) -> None:
         meant = response.name == node or response.id.startswith(node)
         return meant and any(tag_of(key).hex() == response.id for key in policy.revoked)
 
+    request = RetireMember(node, nothing_unsent)
     call.emit(
-        call.run(lambda client: client.admin.change_policy(MEMBER_RETIRE, MemberSelector(node), done)),
+        call.run(lambda client: client.admin.change_policy(MEMBER_RETIRE, request, done)),
         lambda response: [
             f"{response.name} {response.id} is retired; policy epoch {response.policy_epoch}",
-            "events that it had recorded and not sent will not be accepted",
+            *_gap_lines(response),
             *(
                 f"a token can admit it again; to prevent that: meshfold node invite --withdraw {token[:16]}"
                 for token in response.tokens

@@ -27,6 +27,7 @@ from meshfold_mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, Check
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns
 from meshfold_mesh.consumers.pipelines.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
+from meshfold_mesh.consumers.pipelines.stop_report import plan_stop_report
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
@@ -370,7 +371,8 @@ class GraphRunner(TaskRunner):
         """See `TaskRunner.flush`."""
         # A worker may have finished a tick that it has not announced yet.
         may_have_changed = self._commit_at is not None or self.task.has_workers
-        if may_have_changed or self.state.has_outputs or self.inputs.has_moved:
+        reports_stop = plan_stop_report(self._context, self.state, self.checkpoints, self.inputs)
+        if may_have_changed or reports_stop or self.state.has_outputs or self.inputs.has_moved:
             await self.commit()
         if not self.checkpoints.is_local:
             # No outbox has the outputs yet, so only the next run would send them.

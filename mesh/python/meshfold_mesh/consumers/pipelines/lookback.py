@@ -19,6 +19,7 @@ from meshfold_native import StageInfo
 
 __all__ = (
     "assigns_times",
+    "holds_events",
     "is_clocked",
     "is_stateful",
     "is_stateless",
@@ -172,6 +173,15 @@ def _of_operator(graph: Dependencies, name: str) -> int:
 def is_stateless(graph: Dependencies, name: str) -> bool:
     """Return whether the results of an operator depend on no earlier event."""
     return not _of_operator(graph, name)
+
+
+def holds_events(graph: Dependencies, name: str) -> bool:
+    """Return whether an operator may have processed events whose results are still to come."""
+    info = graph.operators[name]
+    if all(stage.kind in (*STATELESS, *_COMPARING, ANNOUNCER) for stage in info.stages):
+        return False
+    is_actor_of_one_input = name in graph.actors and len(info.inputs) == 1
+    return not is_actor_of_one_input or any(map(is_clocked, info.stages)) or _of_operator(graph, name) > 1
 
 
 def rebuilt_from(graph: Dependencies, inputs: Sequence[Route[Any]], name: str) -> set[Route[Any]]:

@@ -393,7 +393,9 @@ class OperatorsTask(Task):
         self.has_windows = not kinds.isdisjoint(
             ("interval_join", "left_join", "lookup_join", "sort", "window_session", "window_time")
         )
-        self.progress = OutputProgress(self._graph, wiring.reported_outputs, siblings, context.epoch_seed)
+        self.progress = OutputProgress(
+            self._graph, wiring.inputs, wiring.reported_outputs, siblings, context.epoch_seed
+        )
         savepoints = Savepoints(self._graph, hooks, actors.exempt, actors.templates)
         listed_under = (*wiring.inputs, *wiring.outputs, *wiring.routes)[0]
         self._attempts = StepAttempts(context, savepoints, hooks, actors.policies, listed_under)

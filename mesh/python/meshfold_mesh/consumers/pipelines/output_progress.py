@@ -11,13 +11,14 @@ Invariants:
   little as a quiet producer.
 - If a retired node could sign reports in the task's name, or this node was restored from an image, each run
   withdraws all earlier ones once.
+- The report that the task stops with nothing left to send follows all others.
 """
 
 from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, KeysView, Mapping, Sequence
 from typing import Any, Final
 
 from meshfold_core.durations import to_seconds
@@ -25,11 +26,14 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.route import UNBOUNDED_NS, Route, max_age_ns
 from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, progress_batch
+from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
+from meshfold_mesh.log.entry import PROGRESS_SCHEMA, TASK_STOP_SEQ, progress_batch
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.progress_reporter import INTERVAL_S, QUIET_SHARE, SPARSE_S_MAX, fills_route
+from meshfold_mesh.member.route_claims import parse_address
 from meshfold_native import (
     OperatorInfo,
+    Report,
     install_announcer,
     now_ns,
     progress_interval,
@@ -80,6 +84,10 @@ class _Output:
         self.reports = 0
         #: whether its next report does not wait for an interval
         self.is_urgent = False
+        #: whether its results have the devices of their inputs
+        self.keeps_devices = False
+        #: whether each further checkpoint ends with the report that the task stops
+        self.is_stopping = False
         self._retention = ShareOptions.of(route).retention
 
     @property
@@ -94,12 +102,18 @@ class _Output:
 class OutputProgress:
     """The reports of one run. Create it when all operators are installed, and before their state is restored.
 
+    :param inputs: the durable ones
     :param siblings: the producers of the other partitions
     :param epoch_seed: if it changes, readers stop waiting for the origins that this run does not report
     """
 
     def __init__(
-        self, graph: Graph, routes: Iterable[Route[Any]], siblings: Sequence[bytes], epoch_seed: bytes
+        self,
+        graph: Graph,
+        inputs: Iterable[Route[Any]],
+        routes: Iterable[Route[Any]],
+        siblings: Sequence[bytes],
+        epoch_seed: bytes,
     ) -> None:
         self._graph = graph
         self._siblings = siblings
@@ -111,6 +125,31 @@ class OutputProgress:
             _Output(graph, route, _stages_hash(route, operators), epoch_seed, age_ns) for route in routes
         ]
         self._has_caught_up = False
+        self._patterns = [route.addr for route in inputs if route.placeholders]
+        #: the addresses that were read, and by tag the devices of those that match `_patterns`
+        self._addresses: set[str] = set()
+        self._devices: dict[bytes, str] = {}
+        if self._patterns:
+            dependencies = Dependencies(graph)
+            for output in self._outputs:
+                operators_before = dependencies.upstream([output.route]).operators
+                stages = (stage for name in operators_before for stage in dependencies.operators[name].stages)
+                output.keeps_devices = all(stage.keeps_device for stage in stages)
+
+    def record_inputs(self, addresses: KeysView[str]) -> None:
+        """Record the routes that the task has read, so that the gaps of their writers can name devices."""
+        for text in addresses - self._addresses if self._patterns else ():
+            self._addresses.add(text)
+            address = parse_address(text)
+            devices = {pattern.device_of(address) for pattern in self._patterns if pattern.covers(address)}
+            if len(devices) == 1 and (device := devices.pop()) is not None:
+                self._devices[address.tag] = device
+
+    def plan_stop(self, is_finished: Callable[[Route[Any]], bool]) -> bool:
+        """Say on some outputs that the task stops with nothing left to send. Return whether any does."""
+        for output in self._outputs:
+            output.is_stopping = is_finished(output.route)
+        return any(output.is_stopping for output in self._outputs)
 
     def caught_up(self) -> None:
         """Record that the task has read all input."""
@@ -161,7 +200,11 @@ class OutputProgress:
                 output.reports += 1
                 if resets := output.reset_ns <= output.reported_ns:
                     output.reset_ns = math.inf
-                first, last = take_progress(self._graph, output.announcer, self._siblings, resets)
+                devices = self._devices if output.keeps_devices else None
+                first, last = take_progress(self._graph, output.announcer, self._siblings, resets, devices)
                 before += (report_batch(output.route, content) for content in first)
                 after += (report_batch(output.route, content) for content in last)
+            if output.is_stopping:
+                address = output.route.address
+                after.append(OutputBatch(address, TASK_STOP_SEQ, 0, Report().encode(), b"", PROGRESS_SCHEMA))
         return [*before, *results, *after]

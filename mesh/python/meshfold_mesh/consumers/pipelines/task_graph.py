@@ -402,6 +402,8 @@ class TaskGraph:
             if self.repeats is not None and self.repeats.needs_reset and self.rewind is None:
                 self.repeats.needs_reset = False
                 progress.plan_reset()
+            if offset is not None:
+                progress.record_inputs(offset.first_keys.keys())
             with_reports = progress.around(outputs)
             outputs = outputs if self._is_silent else with_reports
         outputs = [*gaps, *outputs]

@@ -173,6 +173,14 @@ class TaskInputs(ABC):
     def caught_up(self) -> bool:
         """Whether all is done that the broker is known to have."""
 
+    @property
+    def has_read_own_rows(self) -> bool:
+        """Whether it reads the outboxes of its node, and all their events are done."""
+        reader = self.reader
+        if not (isinstance(reader, LogReader) and reader.reads_outboxes):
+            return False
+        return not (self._batches or reader.has_own_rows)
+
     def has_read(self, stored_ns: int, now_s: float) -> bool:
         """Return whether all is done that was stored before a moment.
 

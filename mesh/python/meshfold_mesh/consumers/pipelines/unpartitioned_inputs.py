@@ -79,7 +79,7 @@ class UnpartitionedInputs(TaskInputs):
     async def drain(self) -> None:
         """Wait for the events that its own node has just published."""
         if self._log_reader.reads_outboxes:
-            await poll_until(lambda: not self._batches and not self._log_reader.has_own_rows)
+            await poll_until(lambda: self.has_read_own_rows)
 
     @property
     def _has_arrived(self) -> bool:

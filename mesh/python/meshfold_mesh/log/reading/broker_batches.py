@@ -307,6 +307,7 @@ class BrokerBatches:
         if self._lasting and following is not self._following and self.entries.is_open:
             self._following = following
             self.missing.begin(following)
+            self.deduplicator.gaps.confirmed = frozenset(following.confirmed)
             states = (following.routes.get(route.address) for route in self._given)
             if lost := sum(state.lost_events for state in states if state is not None):
                 _log.warning(

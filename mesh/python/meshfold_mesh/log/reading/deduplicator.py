@@ -21,6 +21,7 @@ from meshfold_mesh.log.entry import (
     is_replaceable,
     is_retirement,
     is_statement,
+    is_stop,
 )
 from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
 from meshfold_mesh.log.reading.gap_detector import GapDetector
@@ -290,7 +291,7 @@ class Deduplicator:
         if batch.sender == self.own_tag and is_replaceable(header):
             report = self.gaps.with_own_retirements(report)
         report = self.gaps.with_replay(report, opened.sender.name, envelope.producer_id)
-        return self.gaps.check(report, envelope.position, writer, opened.sender.name)
+        return self.gaps.check(report, envelope.position, writer, opened.sender.name, is_stop=is_stop(header))
 
     def _is_copy(self, report: Batch) -> bool:
         """Record a progress report of this node. Return whether it has already come on the other path."""

@@ -28,7 +28,7 @@ from meshfold_mesh.log.entry import PROGRESS_SCHEMA, ProducerId
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.position import CLOCK_SKEW_NS, EVENTS_MAX, NO_INCARNATION, ProducerPosition
 from meshfold_mesh.member.enrolment.enrolment import Predecessors
-from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE
+from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE, complete_until_ns
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import ANY_PRODUCER, ROUTE_WRITERS, Gap, Report, batch_times, has_stopped, replayed_since
@@ -64,10 +64,21 @@ def _gap(known: UnfilledGap, *, is_filled: bool = False) -> Gap:
 
 
 def _retired(state: ProducerState, time_ns: int) -> bytes:
-    # A retirement releases windows at once, so a complete replay has to prevent its gap.
-    report = (Report().stopped() if state.replayed_ns == ALL_TIMES else Report()).retired(time_ns)
+    report = Report()
+    # A retirement releases windows at once, so its gap has to be prevented before.
+    if state.replayed_ns == ALL_TIMES or time_ns <= state.complete_until_ns:
+        report.stopped()
+    elif state.replayed_ns != NEVER:
+        report.resumed()
+    report.retired(time_ns)
     # The voters may store a retirement after the first report of the successor.
     return (report if state.replayed_ns in (None, NEVER) else report.replayed(state.replayed_ns)).encode()
+
+
+def _confirmed(state: ProducerState, producer: bytes) -> ProducerState:
+    """Apply the confirmation of an operator, who cannot know what a task had not finished."""
+    applies = producer == state.writer or state.complete_until_ns
+    return state.complete_until(NEVER) if applies else state
 
 
 def _is_awaited(gaps: tuple[UnfilledGap, ...]) -> bool:
@@ -91,6 +102,9 @@ class GapDetector:
         self.has_overtaken = False
         #: those of this node, if its outboxes are read
         self.predecessors: Predecessors | None = None
+        #: the retired nodes of which an operator had confirmed, when the reader began, that they have no
+        #: unsent events. A replay needs that before it gets to their retirements
+        self.confirmed: Container[bytes] = ()
         #: the producers whose predecessors were looked up, which takes a pass over those of the route
         self._successors: set[bytes] = set()
 
@@ -111,12 +125,14 @@ class GapDetector:
         signer: str,
         *,
         is_repeated: bool = False,
+        is_stop: bool = False,
     ) -> Batch:
         """Return a new batch or a report with its gaps. Call it before its numbers are added to the offset.
 
         :param writer: see `ProducerState`
         :param signer: the name of that node
         :param is_repeated: whether an earlier run of the reader has read it, and has not finished it
+        :param is_stop: whether it says that its producer stops with nothing left to send
         """
         offset = self._offset
         name = batch.route.addr.tag + batch.producer
@@ -127,9 +143,11 @@ class GapDetector:
             previous = position.incarnation, position.seq
         if not batch.count and (position is None or batch.hlc <= before.hlc):
             # It states no position, or is a repetition.
-            if self.reads_progress and (before is _UNKNOWN or before.member != member):
-                known = ProducerState(writer, name=signer) if before is _UNKNOWN else before
-                offset.set_producer(name, replace(known, member=member))
+            known = ProducerState(writer, name=signer) if before is _UNKNOWN else before
+            until_ns = 0 if batch.hlc > known.hlc else known.complete_until_ns
+            after = replace(known, member=member).complete_until(until_ns)
+            if self.reads_progress and (before is _UNKNOWN or after != before):
+                offset.set_producer(name, after)
             return batch
         gaps = before.gaps
         is_late = False
@@ -154,7 +172,7 @@ class GapDetector:
                 may_repeat = may_repeat and position is not None and position.is_unchecked
                 is_doubtful |= may_repeat
             events = min(max(0, events), EVENTS_MAX)
-            is_stopped = self.reads_progress and not batch.count and has_stopped(batch.meta)
+            is_stopped = self.reads_progress and not (batch.count or is_stop) and has_stopped(batch.meta)
             after = ProducerState(
                 writer,
                 *last,
@@ -169,7 +187,10 @@ class GapDetector:
                 missing=missing,
                 home_ns=batch.home_ns,
                 member=member,
+                # Any node of a group may continue its producer.
+                compared_ns=(complete_until_ns(batch.hlc, batch.stored_ns),) if is_stop and writer else (),
             )
+            batch, after = self._with_confirmation(batch, after)
         is_first = batch.count > 0 and not before.events and batch.producer == writer
         if self.reads_progress and (is_doubtful or is_first):
             repeats = _repeats(batch) if is_doubtful else ()
@@ -177,6 +198,15 @@ class GapDetector:
             batch = replace(batch, gaps=(*batch.gaps, *repeats, *inherited))
         offset.set_producer(name, after)
         return replace(batch, states=(before, after))
+
+    def _with_confirmation(self, batch: Batch, state: ProducerState) -> tuple[Batch, ProducerState]:
+        """Return a batch, and the state after it, for a writer that may be among `confirmed`."""
+        if state.writer not in self.confirmed:
+            return batch, state
+        if state.complete_until_ns:
+            # After this report, its silence would otherwise be a gap once it outlasts its `offline_max`.
+            batch = replace(batch, meta=Report().stopped().encode())
+        return batch, _confirmed(state, batch.producer)
 
     def _inherited_gap(self, batch: Batch, signer: str) -> Iterator[Gap]:
         """Yield the gap of the node that the signer replaces, for the first events of the signer.
@@ -190,10 +220,11 @@ class GapDetector:
             if state.name == signer and name[8:] == state.writer != batch.sender and state.hlc < batch.hlc
         )
         last = max(earlier, key=attrgetter("hlc"), default=_UNKNOWN)
-        if last.events and last.replayed_ns is None:
+        # The voters may store the retirement after these events.
+        until_ns = last.retired_ns or _signed_ns(batch)
+        if last.events and last.replayed_ns is None and until_ns > last.complete_until_ns:
             since_ns = min((last.hlc >> 16) * 10**6, last.stored_ns)
-            # The voters may store the retirement after these events.
-            yield Gap("retired", since_ns, max(since_ns, last.retired_ns or _signed_ns(batch)))
+            yield Gap("retired", since_ns, max(since_ns, until_ns))
 
     def _compare(
         self,
@@ -308,7 +339,7 @@ class GapDetector:
     def skip(self, name: bytes, cause: str) -> None:
         """Record that events of a producer, named by route tag + producer, were passed and not returned."""
         state = self._offset.producers.get(name) or ProducerState(name[8:])
-        self._offset.set_producer(name, replace(state, skipped=cause, is_counted=False))
+        self._offset.set_producer(name, replace(state, skipped=cause, is_counted=False).complete_until(0))
 
     def with_replay(self, report: Batch, signer: str, producer_id: ProducerId | None) -> Batch:
         """If a report says that its producer replays, apply that to those of earlier nodes with its name."""
@@ -351,11 +382,17 @@ class GapDetector:
         reports: list[tuple[bytes, bytes]] = []
         for name, state in self._offset.producers_of(tag).items():
             if time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer):
-                if state.retired_ns != time_ns:
-                    self._offset.set_producer(name, replace(state, retired_ns=time_ns))
+                retired = replace(state, retired_ns=time_ns)
+                if state.writer in retirements.confirmed:
+                    retired = _confirmed(retired, name[8:])
+                elif WHOLE_SITE in times_ns and not state.retired_ns:
+                    # The link may have lacked later entries.
+                    retired = retired.complete_until(0)
+                if retired != state:
+                    self._offset.set_producer(name, retired)
                 # Its open windows would close before this node has read the rest of them again.
                 if name[8:] not in continued:
-                    reports.append((name[8:], _retired(state, time_ns)))
+                    reports.append((name[8:], _retired(retired, time_ns)))
             elif is_abandoned(name[8:], state.member[:8], state.member[8:]):
                 # Another node could have continued it until now.
                 reports.append((name[8:], _retired(state, batch.stored_ns)))
@@ -419,7 +456,7 @@ class GapDetector:
         """Record a report of `expired_writers`, and return it."""
         name = report.route.addr.tag + report.producer
         before = self._offset.producers.get(name, _UNKNOWN)
-        after = replace(before, writer=report.sender, stored_ns=report.stored_ns)
+        after = replace(before, writer=report.sender, stored_ns=report.stored_ns).complete_until(0)
         self._offset.set_producer(name, after)
         return replace(report, states=(before, after))
 

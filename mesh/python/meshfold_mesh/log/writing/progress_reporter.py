@@ -25,6 +25,7 @@ from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.route import UNBOUNDED_NS
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.entry import STOP_LEVEL
 from meshfold_mesh.log.writing.clock_steps import SMALL_STEP_NS, ClockSteps
 from meshfold_mesh.log.writing.declared_writers import DeclaredWriters
 from meshfold_mesh.log.writing.downtimes import Downtimes
@@ -367,20 +368,29 @@ class ProgressReporter:
             report.clock(time_ns, clock.saved.max_age_ns, source)
         return report
 
+    @property
+    def has_only_stopped_sources(self) -> bool:
+        """Whether only sources have written the route, and none of them runs or has a backlog."""
+        return not (self._running or self.catching_up or 0 in self._clocks or self._has_pending())
+
     async def stop(self) -> None:
-        """State that the silence from now on is no gap, if the broker has all that there is."""
+        """State that nothing is left to send, if the broker has all that there is.
+
+        Without `offline_max`, the silence from now on is no gap either.
+        """
         writer = self._writer
         outbox = self._outbox
-        is_expected_back = self._me.reporting.offline_max_ms or self.catching_up or self._has_pending()
-        if (
-            self._clocks
-            and writer.is_idle
-            and writer.can_seal
-            and not (is_expected_back or writer.sender.is_purged)
-        ):
-            writer.add_report(self._report(self._lags()).stopped().encode())
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(STOP_S):
-                    await outbox.until(
-                        lambda: min(outbox.sent, outbox.written) >= outbox.last or not writer.is_sending
-                    )
+        has_more = self.catching_up or self._has_pending() or not writer.is_idle
+        if has_more or not (self._clocks and writer.can_seal) or writer.sender.is_purged:
+            return
+        report = self._report(self._lags())
+        content = (report if self._me.reporting.offline_max_ms else report.stopped()).encode()
+        if self._me.format_level >= STOP_LEVEL:
+            writer.add_stop_report(content)
+        else:
+            writer.add_report(content)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STOP_S):
+                await outbox.until(
+                    lambda: min(outbox.sent, outbox.written) >= outbox.last or not writer.is_sending
+                )

@@ -19,7 +19,16 @@ from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.outbox import Outbox, longest_age_s
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, ProducerId, Sealable, pack, progress_batch
+from meshfold_mesh.log.entry import (
+    PROGRESS_SCHEMA,
+    STOP_SEQ,
+    EntryHeader,
+    ProducerId,
+    Sealable,
+    Sections,
+    pack,
+    progress_batch,
+)
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.position import ProducerPosition
 from meshfold_mesh.log.writing.announcements import Announcements
@@ -226,6 +235,11 @@ class RouteWriter:
         batch = progress_batch(content, is_replaceable=is_replaceable)
         row = self.seal(batch, EntryHeader(0, producer_id), PROGRESS_SCHEMA)
         (self.staged if rows is None else rows).append(row)
+        self._committer.wake()
+
+    def add_stop_report(self, content: bytes) -> None:
+        """Queue the report that this node stops with nothing left to send."""
+        self.staged.append(self.seal(Sections(STOP_SEQ, 0, content, b""), EntryHeader(), PROGRESS_SCHEMA))
         self._committer.wake()
 
     def hold_report(self, content: bytes) -> None:

@@ -7,10 +7,12 @@ extended. Removing a member deletes its record, which is allowed only after it w
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError
+from meshfold_mesh.log.entry import STOP_LEVEL
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -24,6 +26,8 @@ from meshfold_mesh.protocol.members import (
     RecordedMember,
     RecordedMembers,
     RetiredMember,
+    RetireMember,
+    RetirementGaps,
 )
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.rpc.responder import Handlers
@@ -41,6 +45,7 @@ class MemberHandlers:
     """Serves queries about members on one voter.
 
     :param revoking: the lock that serialises revocations
+    :param find_gaps: see `RetirementGapFinder.find`
     """
 
     def __init__(
@@ -52,7 +57,10 @@ class MemberHandlers:
         expected: ExpectedMembers,
         rollout: Rollout,
         revoking: asyncio.Lock,
+        *,
+        find_gaps: Callable[[Identity], Awaitable[RetirementGaps | None]],
     ) -> None:
+        self._find_gaps = find_gaps
         self._rollout = rollout
         self._expected = expected
         self._revoking = revoking
@@ -93,10 +101,10 @@ class MemberHandlers:
         await self._control.dormancy.approve(identity)
         return self._row(identity)
 
-    async def retire(self, sender: Identity, request: MemberSelector) -> SignedChange[RetiredMember]:
+    async def retire(self, sender: Identity, request: RetireMember) -> SignedChange[RetiredMember]:
         """Handle `member_retire`: revoke the key and every grant of a member, and of its replicas.
 
-        :raises ConfigError: if no member matches, several do, or it is a voter
+        :raises ConfigError: if no member matches, several do, it is a voter, or the confirmation is rejected
         """
         identity = await self._find(request.node)
         if identity.tag in self._trust.known_voters.replicas:
@@ -105,6 +113,8 @@ class MemberHandlers:
                 fix=f"first run: meshfold voter rm {identity.name}",
                 item=identity.name,
             )
+        if request.nothing_unsent:
+            self._check_confirmation(identity, request.node)
         store = self._control.policy_store
         # A client retries a slow query. The retry waits for the first attempt, and then has nothing to do.
         async with self._revoking:
@@ -113,14 +123,36 @@ class MemberHandlers:
                 grants = [grant for node in family for grant in self._grants(node)]
                 keys = [node.node_pub for node in family]
                 await store.revoke([*keys, *(grant.hash for grant in grants)], None)
+        if request.nothing_unsent:
+            # Only now, because it must not apply to a node that can still record.
+            await self._control.members.confirm_nothing_unsent(identity)
+        gaps = await self._find_gaps(identity) if self._me.format_level >= STOP_LEVEL else None
         record = store.record
         tokens = InviteLog(self._control.log, self._control.enrol_keys).open_for(
             identity.name, self._me.clock.now_ms()
         )
         retired = RetiredMember(
-            **structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch, tokens=tokens
+            **structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch, tokens=tokens, gaps=gaps
         )
         return SignedChange(retired, record.encode())
+
+    def _check_confirmation(self, member: Identity, which: str) -> None:
+        name = member.name
+        if self._control.members.is_retired(member.node_pub):
+            return
+        if which == name and (earlier := self._control.members.predecessors(name)):
+            raise ConfigError(
+                f"{name} is now the member {member.tag.hex()}, which has replaced"
+                f" {', '.join(tag.hex() for tag in earlier)}",
+                fix="give the id of the node that you mean",
+                item=name,
+            )
+        if self._trust.directory.alive(member.tag):
+            raise ConfigError(
+                f"{name} counts as online, so it may still record events",
+                fix="stop it, and wait until `meshfold node ls` no longer shows it as online",
+                item=name,
+            )
 
     async def remove(self, sender: Identity, request: MemberSelector) -> RecordedMember:
         """Handle `member_rm`: delete the record of a retired member. Its key stays revoked.

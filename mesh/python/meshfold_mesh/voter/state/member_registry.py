@@ -22,6 +22,7 @@ __all__ = (
     "GATEWAYS",
     "LEVELS",
     "LIVES",
+    "NOTHING_UNSENT",
     "PREFIX",
     "RESTORED",
     "RETIRED",
@@ -43,6 +44,8 @@ SEEN: Final = "seen/"
 LEVELS: Final = "level/"
 #: The same for the mark that it has not stopped cleanly since it was last seen.
 EXPECTED: Final = "expected/"
+#: The same for an operator's confirmation that a retired node has no unsent events. It outlasts its removal.
+NOTHING_UNSENT: Final = "nothing-unsent/"
 #: The prefix of the state of each member's gateway.
 GATEWAYS: Final = "gateway/"
 #: The prefix of the log keys that mark removed members. It is followed by `NAME/TAG`.
@@ -139,6 +142,10 @@ class MemberRegistry:
                 return
             self.check_free(identity.name, identity.node_pub)
             await self._log.put(key, identity.raw)
+
+    async def confirm_nothing_unsent(self, retired: Identity) -> None:
+        """Record that a retired node has no unsent events. Raises the control log's errors."""
+        await self._log.put(NOTHING_UNSENT + retired.tag.hex(), b"")
 
     async def forget(self, member: Identity) -> None:
         """Delete what the log has of a retired member, except its name. Raises the control log's errors."""

@@ -59,6 +59,7 @@ RECORD_KINDS: Final = {
     "member/": RecordKind(Payer.ADMINISTRATOR, "one for each admitted node, and its budget `replicas`"),
     "removed-member/": _OF_MEMBER,
     "retired/": _OF_MEMBER,
+    "nothing-unsent/": _OF_MEMBER,
     "lives/": _OF_MEMBER,
     "restored/": _OF_MEMBER,
     "seen/": _OF_MEMBER,

@@ -108,6 +108,7 @@ from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.losses import StoreLosses
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.retention_check import check_retention
+from meshfold_mesh.voter.store.retirement_gaps import RetirementGapFinder
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.schemas import description_of, has_room_for
 from meshfold_mesh.voter.store.store_catalog import (
@@ -188,6 +189,7 @@ class StoreHandlers:
             recomputing=lambda: self._tasks.recomputing(),
         )
         self.backlog_times = BacklogTimes(self._catalog, self._streams, self._stored)
+        self.retirement_gaps = RetirementGapFinder(self._catalog, self._streams, self._revocations)
         self.losses = StoreLosses(self._catalog, self._streams, self._usage)
         self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._streams)
         self._consumers = ConsumerQuotas(self._catalog, self._streams, trust.directory, me.budgets)
@@ -449,6 +451,7 @@ class StoreHandlers:
             routes=states,
             is_temporary=not states and not stream.can_pull,
             writers=writers[-WRITERS_TOLD_MAX:],
+            confirmed=self._stored.confirmed_writers(addresses),
             supersessions=self._supersessions.of(addresses),
         )
 

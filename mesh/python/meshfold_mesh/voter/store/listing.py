@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
 from msgspec import structs
@@ -12,6 +12,7 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.partition import Partition
+from meshfold_mesh.protocol.retirements import CONFIRMED_MAX
 from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import (
     ListedRoute,
@@ -165,6 +166,17 @@ class StoredRoutes:
     def _usages(self, address: Address) -> list[RouteUsage]:
         matches = self._catalog.index.matching(address.pattern) if address.placeholders else [address.text]
         return [self._usage(text) for text in matches if self._catalog.route(text)]
+
+    def confirmed_writers(self, addresses: Iterable[Address]) -> list[bytes]:
+        """Return `FollowResponse.confirmed`. If there are too many, those that were retired last."""
+        retired_ms = {
+            tag: times_ms[0]
+            for address in addresses
+            for usage in self._usages(address)
+            for tag, times_ms in usage.retired.items()
+            if self._catalog.has_nothing_unsent(tag)
+        }
+        return sorted(retired_ms, key=retired_ms.__getitem__)[-CONFIRMED_MAX:]
 
     def predates_loss(self, address: Address) -> bool:
         """Return whether a route, or any match, retains events from before the broker last lost data."""

@@ -149,14 +149,15 @@ class RetirementWriter:
             for group, name in groups.items()
             if name or group not in in_use
         }
-        return Retirements(times_ns, continued)
+        return Retirements(times_ns, continued, list(filter(self._catalog.has_nothing_unsent, times_ns)))
 
     async def _store(self, ledger: Ledger, address: str, now_ms: int) -> int:
         """Store an entry for the writers that are due. Return when the next one is."""
         retired = ledger.usage(address).retired
         if due := {tag: retired[tag][0] for tag, due_ms in _schedule(retired).items() if due_ms <= now_ms}:
             content = self._content(address, due, retired)
-            await self._entries.store(ledger, address, RETIREMENT_SEQ, RETIREMENTS.encode(content))
+            encoded = RETIREMENTS.encode(content, self._me.format_level)
+            await self._entries.store(ledger, address, RETIREMENT_SEQ, encoded)
             # The usage is saved when the entry has been counted.
             retired |= {tag: (retired[tag][0], now_ms) for tag in content.times_ns}
         return min(_schedule(retired).values(), default=_NEVER)

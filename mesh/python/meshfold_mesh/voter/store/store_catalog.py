@@ -41,7 +41,7 @@ from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
 from meshfold_mesh.voter.state.link_registry import PREFIX as LINKS
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
-from meshfold_mesh.voter.state.member_registry import EXPECTED
+from meshfold_mesh.voter.state.member_registry import EXPECTED, NOTHING_UNSENT
 from meshfold_mesh.voter.state.rules_log import RULES_KEY, RulesLog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
@@ -475,6 +475,11 @@ class StoreCatalog:
         """The writers of a route, by hex tag."""
         return self._all(f"writer/{address}/", WRITER_RECORD)
 
+    def routes_of(self, tag: bytes) -> list[str]:
+        """The addresses of the routes that have a writer with this tag."""
+        keys = (key.split("/") for key in self._log.state.snapshot(f"{PREFIX}writer/"))
+        return sorted(address for *_, address, writer in keys if writer == tag.hex())
+
     def outputs(self, task: TaskRecord) -> list[Address]:
         """The durable outputs of a task: the routes that it names, if its node is an authorised writer.
 
@@ -537,6 +542,10 @@ class StoreCatalog:
     def is_expected(self, tag: bytes) -> bool:
         """Whether a member has not stopped cleanly since it was last seen."""
         return EXPECTED + tag.hex() in self._log.state.values
+
+    def has_nothing_unsent(self, tag: bytes) -> bool:
+        """Whether an operator has confirmed that a retired node has no unsent events."""
+        return NOTHING_UNSENT + tag.hex() in self._log.state.values
 
     def revoked_ms(self, item: bytes) -> int | None:
         """When a link or a key was revoked, if that was saved."""
