@@ -36,6 +36,8 @@ _OWN_LAYOUTS: Final = {
     "consensus": ("meshfold_consensus.",),
     "mesh": ("meshfold_mesh.",),
 }
+#: A mesh is stopped for the upgrade from this level, so no node has to understand its calls.
+_STOPPED_LEVEL: Final = 3
 _LAYOUT: Final = re.compile(r'"([<>](?:(?:\d*|\{[^}"]*\})[xcbBhHiIlLqQdfs?])+)"')
 _TABLE: Final = re.compile(r"CREATE TABLE (?:IF NOT EXISTS )?([^;]*)")
 _RUST_VERSION: Final = re.compile(r"const (\w*(?:VERSION|MAGIC)\w*): [^=]+= ([^;]+);")
@@ -183,7 +185,10 @@ def differences(
         )
         for title in sorted(recorded | actual):
             # The source code shows only the newest layouts. The files of releases test the earlier ones.
-            if recorded.get(title) != actual.get(title) and (level == newest or title.startswith("record ")):
+            is_compared = level == newest or title.startswith("record ")
+            if level == _STOPPED_LEVEL and title.startswith("record call."):
+                continue
+            if is_compared and recorded.get(title) != actual.get(title):
                 yield f"{title} differs from format level {level}: {fix}"
 
 

@@ -339,7 +339,7 @@ class _Fleet:
         await self._rewind(self._centre, "totals")
         await self._wait_for_rewinds()
         await self._wait_for_row("revenue", _next_window_s(), "NOT provisional")
-        await asyncio.to_thread(self._centre.meshfold, "route", "purge", "--lost", "--yes")
+        await asyncio.to_thread(self._centre.meshfold, "route", "accept-loss", "--yes")
 
     async def _correct_a_tariff(self) -> None:
         """Bill both sites at a wrong price, and correct it while the link is down."""

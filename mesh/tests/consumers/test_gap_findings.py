@@ -48,11 +48,11 @@ async def test_late_events_are_reported_until_they_are_accepted_or_have_expired(
     await plant.deploy(declare)
     assert len(await findings(plant)) == 2
     await plant.mesh.skip("31h")
-    await plant.mesh.command(f"route purge {KEPT.text} --lost --yes")
+    await plant.mesh.command(f"route accept-loss {KEPT.text} --yes")
     (warning,) = await findings(plant)
     assert f"drops has gaps in {NUMBERS.text} from 1970-01-01T00:00:10Z" in warning
     assert "(6 in total)" in warning
-    await plant.mesh.command(f"route purge {NUMBERS.text} --lost --yes")
+    await plant.mesh.command(f"route accept-loss {NUMBERS.text} --yes")
     await plant.deploy(declare)
     assert not await findings(plant)
 

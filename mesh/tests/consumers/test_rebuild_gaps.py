@@ -64,7 +64,7 @@ async def test_a_scan_without_its_expired_input_is_reported_and_passed_on(
     for route in (SUMS, PEAKS):
         assert not any(await tainted(plant, route))
         assert not (await plant.source.history(route)).gaps
-    await plant.mesh.command("route purge --lost --yes")
+    await plant.mesh.command("route accept-loss --yes")
     await plant.deploy(declare)
     await publish(plant, 2)
     assert not await findings(plant)

@@ -361,7 +361,7 @@ async def test_lookups_are_tainted_while_the_store_lacks_the_last_version_of_a_t
         await mesh.start("server")
         assert await look_up() == [2, "tainted", 3]
     else:
-        await mesh.command("route purge --lost --yes")
+        await mesh.command("route accept-loss --yes")
         await mesh.command("consumer rewind sums --yes")
         await look_up()
         assert await wait_for_sums(mesh, truck, 3) == [2, "tainted", "tainted"]
@@ -379,7 +379,7 @@ async def test_the_accepted_loss_of_the_last_events_of_a_node_taints_a_shared_st
     await mesh.stop("truck-1")
     await publish_and_lose(mesh, "truck-1", FLEET.of("truck-1"), 2)
     await mesh.advance(40)
-    await mesh.command("route purge --lost --yes")
+    await mesh.command("route accept-loss --yes")
     await trucks[1].publish(FLEET.of("truck-2"), 1, until="broker")
     office.pipe(FLEET).key_by(lambda _: "all").scan(lambda total, litres: total + litres, 0).into(
         SUMS, name="sums"

@@ -90,7 +90,7 @@ async def test_a_loss_survives_restarts_and_further_losses_until_it_is_accepted(
     # Events that return after all are protected again.
     meter = await mesh.start("meter")
     await publish(meter, [20])
-    await mesh.command("route purge --lost --yes")
+    await mesh.command("route accept-loss --yes")
     assert len(await office.history(ENERGY)) == 21
     await mesh.stop(meter)
     await restart_voter_and_wipe()
@@ -117,7 +117,7 @@ async def test_a_partial_loss_concerns_only_the_routes_that_lack_events(
     await mesh.advance("10s")
     assert await gaps(office, fleet) == [(other.text, 3)]
     assert len(await losses(mesh)) == 1
-    await mesh.command(f"route purge {fleet.text} --lost --yes")
+    await mesh.command(f"route accept-loss {fleet.text} --yes")
     past = await office.history(fleet)
     assert (len(past), past.gaps) == (10, ())
 
@@ -175,7 +175,7 @@ async def test_state_that_is_built_from_a_store_with_lost_events_is_tainted(
     mesh = simulated_mesh
     office = await lose_twenty_events(mesh)
     if is_accepted:
-        await mesh.command("route purge --lost --yes")
+        await mesh.command("route accept-loss --yes")
     await mesh.command(f"grant issue office {ENERGY.text} --action publishes")
     await mesh.advance("2s")
     totals = mf.route("office/power/totals", int, retention="7d")

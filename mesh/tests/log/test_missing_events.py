@@ -145,7 +145,7 @@ async def test_a_lost_run_is_missed_until_it_returns_after_many_later_runs(
         stream.remove(seq + 1)
     await mesh.advance(40)
     if is_accepted:
-        await mesh.command("route purge --lost --yes")
+        await mesh.command("route accept-loss --yes")
     events: list[Event[Any]] = []
     handler = consume(office, events)
     await mesh.until(lambda: len(events) == runs - 1)
@@ -172,7 +172,7 @@ async def test_an_appended_run_that_returns_after_its_loss_was_accepted_is_no_du
     for seq in range(ends[0], ends[1]):
         stream.remove(seq + 1)
     await mesh.advance(40)
-    await mesh.command("route purge --lost --yes")
+    await mesh.command("route accept-loss --yes")
     events: list[Event[Any]] = []
     consume(office, events)
     await mesh.until(lambda: len(events) == runs - 1)

@@ -230,7 +230,7 @@ async def test_a_lost_stream_is_reported_and_refilled_without_affecting_the_othe
     (problem,) = (await mesh.status()).problems
     assert f"lost 5 events of {lost.text}" in problem
     assert [gap.events for gap in (await office.history(lost)).gaps] == [5]
-    assert "5 events" in (await mesh.command("route purge --lost --yes")).out
+    assert "5 events" in (await mesh.command("route accept-loss --yes")).out
 
     await mesh.start("truck")
     await mesh.advance("20s")

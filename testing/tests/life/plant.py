@@ -377,7 +377,7 @@ class Plant:
         """Accept the losses in the last status whose producer may be gone. Other readings must return."""
         history = self.history
         for line in history.statuses[-1].problems if history.store_damaged_at else ():
-            advice = re.search(r"`meshfold (route purge (\S+) --lost --yes)`", line)
+            advice = re.search(r"`meshfold (route accept-loss (\S+) --yes)`", line)
             if advice and (advice[2] != READINGS["first"].text or history.outbox_lost_at):
                 await self.mesh.command(advice[1], check=False)
 

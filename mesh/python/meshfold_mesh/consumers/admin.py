@@ -38,7 +38,6 @@ from meshfold_mesh.protocol.consumers import (
     SyncTask,
     task_label,
 )
-from meshfold_mesh.protocol.waiting import WaitingOrigin
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity
 
@@ -103,17 +102,17 @@ class ConsumerAdmin:
         runners = await self._wait_for(asked.tasks)
         tasks = [self._shown(sender, runner, asked, is_first=runner is runners[0]) for runner in runners]
         # A list of many tasks has no details.
-        if asked.letters:
-            tasks[0] = structs.replace(tasks[0], waiting_for=await self._waiting_for(sender, runners[0]))
+        if asked.letters and self._may_see_keys(sender, runner := runners[0]):
+            gaps = runner.gaps(self._clock.now_ms() * 10**6)
+            waiting_for = [] if runner.graph is None else await self._waiting.of([runner.graph])
+            tasks[0] = structs.replace(tasks[0], waiting_for=waiting_for, gaps=gaps)
         return RunningTasks(tasks)
 
-    async def _waiting_for(self, sender: Identity, runner: TaskRunner) -> list[WaitingOrigin]:
-        """Return the origins that a task waits for, if the sender may see the keys of its inputs."""
+    def _may_see_keys(self, sender: Identity, runner: TaskRunner) -> bool:
         inputs = runner.definition.inputs
-        may_see = administers(self._book, sender, [route.address for route in inputs]) or all(
+        return administers(self._book, sender, [route.address for route in inputs]) or all(
             self._book.probe(sender.tag, Action.META_READ, route.addr).allowed for route in inputs
         )
-        return await self._waiting.of([runner.graph]) if may_see and runner.graph is not None else []
 
     def _shown(
         self, sender: Identity, runner: TaskRunner, asked: ShowTasks, *, is_first: bool

@@ -11,9 +11,9 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.model.route import Route
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import NEWEST_LEVEL, EarlierShape, VersionedCodec
 from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
-from meshfold_mesh.consumers.gap_records import GapRecords
+from meshfold_mesh.consumers.gap_records import GapRecords, GapRecordsOfLevel3
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.disk.local_rows import outbox_name
@@ -48,7 +48,7 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     def parts(self) -> dict[str, bytes]:
         """Its contribution to the next checkpoint."""
         is_used = self.seek.id or self.request or self.skip_rules or self.supersessions.inputs
-        return {_PART: _APPLIED.encode(self)} if is_used or self.gaps != GapRecords() else {}
+        return {_PART: _APPLIED.encode(self, NEWEST_LEVEL)} if is_used or self.gaps != GapRecords() else {}
 
     @classmethod
     def inherited(cls, checkpoints: Sequence[Mapping[str, bytes]]) -> AppliedCommands:
@@ -96,7 +96,27 @@ class AppliedCommands(msgspec.Struct, array_like=True):
         del rules[:-SKIP_RULES_MAX]
 
 
-_APPLIED: Final = Codec("consumer.applied_commands", AppliedCommands)
+class _AppliedOfLevel3(msgspec.Struct, array_like=True):
+    seek: CommandResult = CommandResult()
+    request: str = ""
+    letters: ChangedDeadLetters = ChangedDeadLetters()
+    skip_rules: list[SkipRule] = []
+    supersessions: AppliedSupersessions = msgspec.field(default_factory=AppliedSupersessions)
+    gaps: GapRecordsOfLevel3 = msgspec.field(default_factory=GapRecordsOfLevel3)
+
+    def upgraded(self) -> AppliedCommands:
+        """Return them in the present form."""
+        return AppliedCommands(
+            self.seek, self.request, self.letters, self.skip_rules, self.supersessions, self.gaps.upgraded()
+        )
+
+
+_APPLIED: Final = VersionedCodec(
+    "consumer.applied_commands",
+    AppliedCommands,
+    since=4,
+    earlier=[EarlierShape(3, _AppliedOfLevel3, _AppliedOfLevel3.upgraded)],
+)
 
 
 def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[InputCount]:

@@ -1,154 +1,296 @@
-"""`GapRecords`: what the results of a task lack, until that is repaired or accepted, or they have expired.
+"""`GapRecords`: what the results of a task lack, until that is repaired or they have expired.
 
 The records only inform the operator. The engine has its own gaps, by which it taints results. This module
 uses no network and no clock.
+
+Invariants:
+
+- A gap is `filled` only if a rewind would change a result. One that a rewind finds again is `open`.
+- An accepted gap stays accepted in a rewind. It is reported again if it grows, or if its events arrive.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
+from msgspec import structs
 
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_mesh.protocol.gaps import ROUTES_NAMED_MAX, TaskGaps
+from meshfold_mesh.protocol.gaps import DENIED, ROWS_MAX, GapRow, TaskGaps
 from meshfold_native import Gap
 
-__all__ = ("GapRecords",)
+__all__ = ("Finding", "GapRecords", "GapRecordsOfLevel3")
 
-#: Beyond so many records, the older half is merged by cause.
-RECORDS_MAX: Final = 256
+#: Beyond so many records, the older half is merged.
+RECORDS_MAX: Final = ROWS_MAX
 #: What precedes a start is no fault, and a tainted result has another gap as its cause.
 _UNREPORTED: Final = ("before_start", "tainted")
-#: Results have become final during such a gap, so they still lack the events that have filled it.
-_GIVEN_UP: Final = ("offline", "behind")
-#: Such a gap cannot occur twice, but a pipeline upstream states it again when a rewind replays it.
-_RESTATED: Final = ("retired", "repeat", "clock_step")
 _KEPT: Final = "kept"
+#: The time of the last tainted result is recorded with this precision.
+_MARKED_NS: Final = 60 * 10**9
+
+#: `stored`: the task has read the events, but too late for their results. `missing`: it has not got them.
+#: `repeated`: a rewind, here or upstream, has found the gap in events that the task had already read.
+Finding = Literal["stored", "missing", "repeated"]
+
+
+class _RecordOfLevel3(msgspec.Struct, array_like=True):
+    cause: str
+    route: str
+    since_ns: int
+    until_ns: int
+    seen_ns: int
+    is_accepted: bool = False
 
 
 class _Record(msgspec.Struct, array_like=True):
     cause: str
     route: str
+    device: str
     #: event times; 0 and `END_OF_TIME_NS` if they are not known
     since_ns: int
     until_ns: int
     #: when it was last seen, by the wall clock
     seen_ns: int
-    is_accepted: bool = False
+    state: Literal["open", "filled", "accepted"] = "open"
+    #: when a final result last lacked its events, by the wall clock; 0 if none has
+    marked_ns: int = 0
 
-    @property
-    def is_needed(self) -> bool:
-        """Whether it is reported, or its producer may repeat it, as it does with a gap without an end."""
-        return not self.is_accepted or self.until_ns == END_OF_TIME_NS or self.cause in _RESTATED
+    def include(self, other: _Record) -> None:
+        """Extend it to another record of the same cause and state."""
+        self.route = self.route if self.route == other.route else ""
+        self.device = self.device if self.device == other.device else ""
+        self.since_ns = min(self.since_ns, other.since_ns)
+        self.until_ns = max(self.until_ns, other.until_ns)
+        self.seen_ns = max(self.seen_ns, other.seen_ns)
+        self.marked_ns = max(self.marked_ns, other.marked_ns)
+
+    def covers(self, other: _Record) -> bool:
+        """Return whether it has the place and the end of another record.
+
+        A replay starts without watermarks, so it may find an earlier start for the same events.
+        """
+        return (
+            (not (self.route and other.route) or self.route == other.route)
+            and (not (self.device and other.device) or self.device == other.device)
+            and self.since_ns <= other.until_ns <= self.until_ns
+        )
 
 
 class GapRecords(msgspec.Struct, array_like=True):
     """The records of one task. They are saved with its checkpoint."""
 
     records: dict[bytes, _Record] = {}
-    #: how many missed events are no longer reported
+    #: how many missed events are not reported as lost
     accepted_missed: int = 0
+    #: when the operator last accepted all of them, by the wall clock
+    accepted_ns: int = 0
 
-    def add(self, name: bytes, route: str, gap: Gap, now_ns: int) -> None:
-        """Add, change or remove a gap.
+    def add(self, name: bytes, gap: Gap, place: tuple[str, str], finding: Finding, now_ns: int) -> None:
+        """Add or change a gap. Call `drop_harmless` after the results that came with it.
 
         :param name: identifies its route and its producer
+        :param place: its route and its device
         """
-        if gap.cause in _UNREPORTED:
-            return
         name += gap.id.to_bytes(8)
         known = self.records.pop(name, None)
-        if gap.is_filled and (gap.cause not in _GIVEN_UP or known is None):
+        if gap.cause in _UNREPORTED or (gap.is_filled and known is None):
             return
-        until_ns = END_OF_TIME_NS if gap.until_ns is None else gap.until_ns
-        record = _Record(gap.cause, route, max(0, gap.since_ns or 0), max(0, until_ns), now_ns)
+        until_ns = END_OF_TIME_NS if gap.until_ns is None else max(0, gap.until_ns)
+        record = _Record(gap.cause, *place, max(0, gap.since_ns or 0), until_ns, now_ns)
         if known is not None:
             record.since_ns = min(record.since_ns, known.since_ns)
-            record.is_accepted = known.is_accepted and until_ns <= known.until_ns
-        if record.is_needed:
-            self.records[name] = record
+            record.marked_ns = known.marked_ns
+        if finding == "stored":
+            record.marked_ns = now_ns
+        is_filled = gap.is_filled or finding == "stored"
+        was_accepted = known is not None and known.state == "accepted" and until_ns <= known.until_ns
+        if finding == "repeated":
+            was_accepted = was_accepted or any(own.covers(record) for own in self._in_state("accepted"))
+        if is_filled and not (finding == "repeated" and record.marked_ns):
+            record.state = "filled"
+        elif was_accepted:
+            record.state = "accepted"
+        self.records[name] = record
         self._merge()
+
+    def remove(self, name: bytes, gap_id: int) -> None:
+        """Forget a gap that affects no result."""
+        self.records.pop(name + gap_id.to_bytes(8), None)
+
+    def _in_state(self, state: str) -> list[_Record]:
+        return [own for own in self.records.values() if own.state == state]
+
+    def awaits_marks(self, now_ns: int) -> bool:
+        """Return whether `add_mark` can have an effect."""
+        return any(self._can_mark(own, now_ns) for own in self.records.values())
+
+    @staticmethod
+    def _can_mark(record: _Record, now_ns: int) -> bool:
+        return not record.marked_ns or (record.state == "open" and record.marked_ns < now_ns - _MARKED_NS)
+
+    def add_mark(self, device: str, time_ns: int, now_ns: int) -> None:
+        """Record a final result that is tainted `STATE_PARTIAL`."""
+        for own in self.records.values():
+            has_device = f"{device}/".startswith(f"{own.device}/") or own.device.startswith(f"{device}/")
+            applies = own.since_ns <= time_ns and (has_device or not (device and own.device))
+            if applies and self._can_mark(own, now_ns):
+                own.marked_ns = now_ns
+
+    def drop_harmless(self) -> None:
+        """Forget the gaps that were filled before a result lacked their events."""
+        for name in [name for name, own in self.records.items() if not own.marked_ns]:
+            if self.records[name].state == "filled":
+                del self.records[name]
+
+    def add_denied(self, counters: Mapping[str, int], routes: Callable[[], list[str]], now_ns: int) -> None:
+        """Attribute the events that the task has missed to a permission, if its node was refused their keys.
+
+        :param routes: returns the inputs for which it was
+        """
+        missed = self.missed(counters)
+        if missed or any(own.cause == "rebuild" for own in self._in_state("open")):
+            for route in routes():
+                self.accepted_missed += self.missed(counters)
+                record = _Record(DENIED, route, "", 0, END_OF_TIME_NS, now_ns, "filled", END_OF_TIME_NS)
+                self.records.setdefault(f"{DENIED} {route}".encode(), record)
 
     def include(self, others: Iterable[GapRecords]) -> None:
         """Take over the records of the tasks whose keys this one may get."""
         for other in others:
             self.records |= other.records
             self.accepted_missed = max(self.accepted_missed, other.accepted_missed)
+            self.accepted_ns = max(self.accepted_ns, other.accepted_ns)
             self._merge()
 
     def _merge(self) -> None:
+        """Merge the older half: the records of each device or, if that frees too little, of all devices."""
         while len(self.records) > RECORDS_MAX:
             older = [self.records.pop(name) for name in list(self.records)[: RECORDS_MAX // 2]]
-            for record in (record for record in older if not record.is_accepted):
-                merged = self.records.setdefault(record.cause.encode(), record)
-                merged.route = merged.route if merged.route == record.route else ""
-                merged.since_ns = min(merged.since_ns, record.since_ns)
-                merged.until_ns = max(merged.until_ns, record.until_ns)
-                merged.seen_ns = max(merged.seen_ns, record.seen_ns)
+            has_places = (
+                len({(own.cause, own.state, own.route, own.device) for own in older}) < len(older) // 2
+            )
+            for record in older:
+                place = f" {record.route} {record.device}" if has_places else ""
+                name = f"{record.cause} {record.state}{place}".encode()
+                merged = self.records.setdefault(name, record)
+                if merged.state != record.state:
+                    # Its state has changed since it got that name.
+                    self.records[name + b" %d" % merged.seen_ns] = merged
+                    merged = self.records[name] = record
+                merged.include(record)
 
     def recompute(self, since_ns: int) -> None:
         """Record that the results from an event time on are computed again. The replay finds what remains."""
-        self.records = {name: record for name, record in self.records.items() if record.since_ns < since_ns}
-        for record in self.records.values():
+        for name, record in list(self.records.items()):
+            if record.state == "accepted":
+                continue
+            if record.since_ns >= since_ns or record.cause == DENIED:
+                del self.records[name]
             record.until_ns = min(record.until_ns, since_ns - 1)
 
     def keep_late(self, since_ns: int, expired_ns: int) -> list[tuple[int, int]]:
-        """Return the times of the late events from a time on. No rewind corrects those that have expired."""
-        late = [own for own in self.records.values() if own.cause == "late" and own.until_ns >= since_ns]
-        for record in late:
-            record.cause = _KEPT if record.seen_ns <= expired_ns else record.cause
+        """Record that a rewind keeps the results of the remaining gaps, and return the times of late events.
+
+        It can still publish their windows that have no result, unless they have expired, too.
+        """
+        remaining = [own for own in self._in_state("filled") if own.until_ns >= since_ns]
+        late = [own for own in remaining if own.cause == "late"]
+        for record in remaining:
+            if record.cause != "late" or record.seen_ns <= expired_ns:
+                record.cause = _KEPT
+                record.state = "open"
         return [(record.since_ns, record.until_ns) for record in late]
 
     def remove_late(self, since_ns: int, until_ns: int) -> None:
         """Stop reporting the late events from one time to before another."""
         for name, own in list(self.records.items()):
-            if own.cause == "late" and since_ns <= own.since_ns and own.until_ns < until_ns:
+            is_late = own.cause == "late" and own.state == "filled"
+            if is_late and since_ns <= own.since_ns and own.until_ns < until_ns:
                 del self.records[name]
 
-    def add_kept(self, route: str, since_ns: int, until_ns: int, now_ns: int) -> None:
+    def add_kept(self, route: str, device: str, times_ns: tuple[int, int], now_ns: int) -> None:
         """Record a window on an output that a rewind could not correct."""
-        new = _Record(_KEPT, route, max(0, since_ns), max(0, until_ns), now_ns)
-        name = f"{_KEPT} {route}".encode()
-        known = self.records.get(name, new)
-        new.since_ns, new.until_ns = min(new.since_ns, known.since_ns), max(new.until_ns, known.until_ns)
+        new = _Record(_KEPT, route, device, max(0, times_ns[0]), max(0, times_ns[1]), now_ns)
+        name = f"{_KEPT} {route} {device}".encode()
+        if (known := self.records.pop(name, None)) is not None:
+            new.include(known)
         self.records[name] = new
+        self._merge()
 
     def accept(self, is_selected: Callable[[str], bool]) -> bool:
         """Stop reporting the gaps on some routes. Return whether there were any."""
         selected = [
-            name for name, own in self.records.items() if not own.is_accepted and is_selected(own.route)
+            own for own in self.records.values() if own.state != "accepted" and is_selected(own.route)
         ]
-        for name in selected:
-            self.records[name].is_accepted = True
-            if not self.records[name].is_needed:
-                del self.records[name]
+        for record in selected:
+            record.state = "accepted"
         return bool(selected)
+
+    @property
+    def are_accepted(self) -> bool:
+        """Whether the operator has accepted every gap."""
+        return all(own.state == "accepted" for own in self.records.values())
 
     def missed(self, counters: Mapping[str, int]) -> int:
         """Return the missed events that are neither recovered nor accepted."""
         return max(0, counters.get("missed", 0) - counters.get("recovered", 0) - self.accepted_missed)
 
-    def summary(self, expired_ns: int, *, has_missed: bool, lookahead_ns: int = 0) -> TaskGaps | None:
+    def summary(
+        self, expired_ns: int, input_expired_ns: int, *, has_missed: bool, lookahead_ns: int = 0
+    ) -> TaskGaps | None:
         """Return what is to be reported, if anything.
 
         :param expired_ns: the results from before this time have expired
+        :param input_expired_ns: and the input that was stored before this time
         :param lookahead_ns: by how much a result can be earlier than an event that it depends on
         """
-        shown = [
-            own
-            for own in self.records.values()
-            if not own.is_accepted and max(own.seen_ns, own.until_ns) > expired_ns
+        merged: dict[tuple[object, ...], _Record] = {}
+        for own in self.records.values():
+            if own.state != "accepted" and max(own.seen_ns, own.until_ns) > expired_ns:
+                is_filled = own.state == "filled" and own.marked_ns > input_expired_ns
+                shown = structs.replace(own, state="filled" if is_filled else "open")
+                merged.setdefault((own.cause, is_filled, own.route, own.device), shown).include(shown)
+        rows = [
+            GapRow(
+                own.cause,
+                "filled" if own.state == "filled" else "open",
+                own.route,
+                own.device,
+                own.since_ns,
+                None if own.until_ns == END_OF_TIME_NS else own.until_ns,
+            )
+            for own in sorted(merged.values(), key=lambda own: (own.state != "filled", own.since_ns))
         ]
-        if not shown:
-            return TaskGaps(["lost"]) if has_missed else None
-        since_ns = min(own.since_ns for own in shown)
-        until_ns = max(own.until_ns for own in shown)
-        return TaskGaps(
-            sorted({own.cause for own in shown} | ({"lost"} if has_missed else set())),
-            sorted({own.route for own in shown} - {""})[: ROUTES_NAMED_MAX + 1],
-            since_ns,
-            None if until_ns == END_OF_TIME_NS else until_ns,
-            max(0, since_ns - lookahead_ns),
-        )
+        if has_missed and not any(row.cause == "lost" for row in rows):
+            rows.append(GapRow("lost", "open"))
+        if not rows:
+            return None
+        rewind_ns = max(0, rows[0].since_ns - lookahead_ns) if rows[0].state == "filled" else None
+        return TaskGaps(rows[:ROWS_MAX], len(rows[ROWS_MAX:]), rewind_ns)
+
+
+class GapRecordsOfLevel3(msgspec.Struct, array_like=True):
+    """The records as Meshfold 0.4 has saved them."""
+
+    records: dict[bytes, _RecordOfLevel3] = {}
+    accepted_missed: int = 0
+
+    def upgraded(self) -> GapRecords:
+        """Return them in the present form. They do not say what is stored, so a rewind has to find out."""
+        records = {
+            name: _Record(
+                own.cause,
+                own.route,
+                "",
+                own.since_ns,
+                own.until_ns,
+                own.seen_ns,
+                "accepted" if own.is_accepted else "filled" if own.cause.startswith("late") else "open",
+                own.seen_ns,
+            )
+            for name, own in self.records.items()
+        }
+        return GapRecords(records, self.accepted_missed)

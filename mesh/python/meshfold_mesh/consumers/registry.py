@@ -19,7 +19,8 @@ from meshfold_mesh.consumers.recent_losses import recent_losses
 from meshfold_mesh.consumers.runner import TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.consumer_names import TaskName
-from meshfold_mesh.protocol.report import TaskRow
+from meshfold_mesh.protocol.gaps import ROWS_REPORTED_MAX, TaskGaps
+from meshfold_mesh.protocol.report import TAGS_MAX, TaskRow
 from meshfold_mesh.rpc.responder import Responder
 
 __all__ = ("ConsumerRegistry",)
@@ -134,6 +135,9 @@ class ConsumerRegistry:
 def _row(runner: TaskRunner, now_ms: int, *, with_progress: bool) -> TaskRow:
     task = runner.definition
     counters = runner.totals.counters(runner.counters)
+    if (gaps := runner.gaps(now_ms * 10**6)) is not None:
+        omitted = gaps.omitted + len(gaps.rows[ROWS_REPORTED_MAX:])
+        gaps = TaskGaps(gaps.rows[:ROWS_REPORTED_MAX], omitted, gaps.rewind_ns)
     queue = None
     # The run may be ending.
     with contextlib.suppress(NotLeader):
@@ -146,7 +150,9 @@ def _row(runner: TaskRunner, now_ms: int, *, with_progress: bool) -> TaskRow:
         failover=not runner.checkpoints.is_local,
         counters={what: counters.get(what, 0) for what in COUNTERS},
         recent_losses=recent_losses(runner.counters, now_ms),
-        gaps=runner.gaps(now_ms * 10**6),
+        gaps=gaps,
+        inputs=[route.tag for route in task.inputs[:TAGS_MAX]],
+        outputs=[route.tag for route in task.outputs[:TAGS_MAX]],
         gauges=runner.gauges() | {"dead_letters": runner.dead_events()},
         progress=runner.progress(runner.offset()) if with_progress else None,
         oldest_job_s=0.0 if queue is None else max(0.0, queue.oldest_age),

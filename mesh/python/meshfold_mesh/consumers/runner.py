@@ -12,6 +12,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, NamedTuple, Self
 
 import msgspec
@@ -26,6 +27,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.fair_scheduler import FairScheduler
+from meshfold_mesh.consumers.gap_records import GapRecords
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
@@ -79,6 +81,13 @@ class RunContext(NamedTuple):
     counters_of: Callable[[str], Mapping[str, int]]
     #: None if the consumer has no partitions
     partitions: LocalPartitions | None
+
+    def record_denied(
+        self, records: GapRecords, counters: Mapping[str, int], inputs: Sequence[Route[Any]]
+    ) -> None:
+        """Attribute the events that a task has missed to a permission, if this node lacks it."""
+        refused = partial(self.log.earlier_keys.refused, inputs)
+        records.add_denied(counters, refused, self.me.clock.now_ms() * 10**6)
 
     def totals(self, task: str) -> ConsumerTotals:
         """Return the part of a task in the counts of its consumer."""
@@ -332,15 +341,15 @@ class TaskRunner(ABC):
         """Return the gaps that `meshfold status` reports."""
         definition = self.definition
         stored = [route for route in definition.outputs if route.has_history] or definition.inputs
-        ages_s = [ShareOptions.of(route).retention.age_s or math.inf for route in stored]
-        expired_ns = int(max(0, now_ns - max(ages_s, default=0) * 10**9))
+        expired_ns = _expired_ns(stored, now_ns)
         records = self.commands.gaps
         has_missed = (
             records.missed(self.counters) > 0
             and self.counters.get(LOSS_TIMES["missed"], 0) * 10**9 > expired_ns
         )
         ahead_ns = self.lookahead_ns() if records.records else 0
-        return records.summary(expired_ns, has_missed=has_missed, lookahead_ns=ahead_ns)
+        input_expired_ns = _expired_ns(definition.inputs, now_ns)
+        return records.summary(expired_ns, input_expired_ns, has_missed=has_missed, lookahead_ns=ahead_ns)
 
     def accept_gaps(self, route: Address | None, now_ns: int) -> bool:
         """Stop reporting the gaps in a route or in all, within `changing`. Return whether it had any."""
@@ -354,12 +363,13 @@ class TaskRunner(ABC):
             covers(r.addr) for r in definition.outputs
         )
         had_gaps = records.accept(lambda text: is_all or bool(text and covers(Address.parse(text))))
-        has_others = records.summary(0, has_missed=False) is not None
+        has_others = not records.are_accepted
         if not (is_all or any(covers(r.addr) for r in definition.inputs) or (had_gaps and not has_others)):
             return had_gaps
         missed = records.missed(self.counters)
         records.accepted_missed += missed
         if self.graph is not None and not has_others:
+            records.accepted_ns = now_ns
             accept_gaps(self.graph, now_ns)
         return had_gaps or missed > 0
 
@@ -378,6 +388,12 @@ class TaskRunner(ABC):
     @abstractmethod
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """See `Accounts.ended`."""
+
+
+def _expired_ns(routes: Sequence[Route[Any]], now_ns: int) -> int:
+    """Return the time before which the stored events of all these routes have expired."""
+    ages_s = [ShareOptions.of(route).retention.age_s or math.inf for route in routes]
+    return int(max(0, now_ns - max(ages_s, default=0) * 10**9))
 
 
 def producer_shares(context: RunContext, name: TaskName, checkpoints: Checkpoints) -> ProducerShares:

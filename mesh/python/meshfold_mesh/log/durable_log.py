@@ -159,7 +159,7 @@ class DurableLog:
         self._rule = rule
         self.secrecy = trust.secrecy
         self.name_of = trust.directory.name_of
-        earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
+        earlier_keys = self.earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
         self.current_keys = Resealer(me, sealing, trust.secrecy, earlier_keys)
         self.jetstream = JetStream(me, connection)
         self.downlink = Downlink(connection.transport, partial(voters.ask_once, DURABLE_PULL))

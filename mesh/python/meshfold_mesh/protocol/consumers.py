@@ -29,6 +29,7 @@ from meshfold_mesh.protocol.access import (
 )
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Name, Text
+from meshfold_mesh.protocol.gaps import TaskGaps
 from meshfold_mesh.protocol.paging import Page
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.supersessions import (
@@ -447,6 +448,7 @@ class RunningTask(Record, frozen=True):
     letters: Annotated[list[DeadLetterRow], msgspec.Meta(max_length=LETTERS_SHOWN_MAX)] = []
     queue: QueueDetails | None = None
     waiting_for: Annotated[list[WaitingOrigin], msgspec.Meta(max_length=ORIGINS_SHOWN_MAX)] = []
+    gaps: TaskGaps | None = None
 
 
 class RunningTasks(Record, frozen=True):

@@ -139,8 +139,8 @@ def _distinct(problems: list[Problem]) -> Iterator[Problem]:
 
 def _listed(problem: Problem, sender: str, answering: Collection[str], *, believed: bool) -> Problem:
     """Return a reported problem in the form that the requester should see."""
-    if problem.kind not in _LISTED_KINDS:
-        problem = structs.replace(problem, kind=ProblemKind.NODE)
+    kind = problem.kind if problem.kind in _LISTED_KINDS else ProblemKind.NODE
+    problem = structs.replace(problem, kind=kind, consequences=())
     if not believed:
         # The text may be false, so attribute it to its sender.
         text = f"{sender}: {problem.text.removeprefix(f'{sender}: ')}"
@@ -233,10 +233,7 @@ def dead_letter_problem(node: str, row: TaskRow) -> Problem | None:
     label = task_label(row.consumer, row.task)
     text = f"{node}: the consumer {label} has dead letters: {count}"
     option = "" if row.failover else f" --node {node}"
-    fix = (
-        f"see `meshfold consumer show {row.consumer}{option}`, then use `consumer redrive` or"
-        " `consumer discard`"
-    )
+    fix = f"fix the error that `consumer show` prints, and run `meshfold consumer redrive {row.consumer}{option}`"
     if row.gauges.get("dead_letters_full"):
         text += "; its dead-letter store is full, so it waits until some are redriven or discarded"
     return Problem(ProblemKind.DEAD_LETTERS, node, label, text, fix)
@@ -285,10 +282,7 @@ def _of_gaps(reports: Mapping[str, Report]) -> Iterator[Problem]:
             consumers.setdefault((row.consumer, "" if row.failover else name), []).append((name, row))
     for (consumer, owner), rows in consumers.items():
         if node_gaps := [(name, row.gaps) for name, row in rows if row.gaps is not None]:
-            counters = sum((Counter(row.counters) for _, row in rows), Counter[str]())
-            yield gap_problem(
-                node_gaps[0][0], consumer, [gaps for _, gaps in node_gaps], counters, failover=not owner
-            )
+            yield gap_problem(node_gaps[0][0], consumer, [gaps for _, gaps in node_gaps], failover=not owner)
 
 
 def _of_spans(report: Report) -> Iterator[Problem]:

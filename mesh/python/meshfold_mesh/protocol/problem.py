@@ -13,6 +13,7 @@ from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import INT64_MAX, TEXT_CHARS_MAX, Name, Text
 
 __all__ = (
+    "CONSEQUENCES_MAX",
     "FAILED",
     "ROUTES_LISTED_MAX",
     "Problem",
@@ -83,6 +84,7 @@ LISTED_MAX: Final = 64
 ROUTES_LISTED_MAX: Final = 8
 #: The maximum total length of the texts of one kind in a report.
 LISTED_CHARS_MAX: Final = 16 * 1024
+CONSEQUENCES_MAX: Final = 8
 #: The subject of a `SILENT` problem whose text contains the failure that stopped the member.
 FAILED: Final = "failure"
 #: The kinds whose texts contain no application data, and name only routes that the requester may see.
@@ -121,6 +123,8 @@ class Problem(Record, frozen=True):
     severity: Severity = "error"
     #: greater than 1 if this entry summarises omitted problems
     count: Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)] = 1
+    #: the texts of the problems that follow from this one. Only the requester sets them
+    consequences: Annotated[tuple[Text, ...], msgspec.Meta(max_length=CONSEQUENCES_MAX)] = ()
 
     @property
     def line(self) -> str:

@@ -40,6 +40,7 @@ from meshfold_mesh.protocol.route_rows import Rows, RowsQuery
 __all__ = (
     "HEALTH",
     "REPORT",
+    "TAGS_MAX",
     "ConnectorRow",
     "ConsumerLag",
     "DiskSpace",
@@ -84,6 +85,10 @@ class MemberRow(Record, frozen=True):
     may_be_offline: bool = False
 
 
+TAGS_MAX: Final = 8
+_Tags = Annotated[list[Annotated[bytes, msgspec.Meta(max_length=8)]], msgspec.Meta(max_length=TAGS_MAX)]
+
+
 class TaskRow(Record, frozen=True):
     """A task that a node runs. Its counters survive a failover."""
 
@@ -102,6 +107,9 @@ class TaskRow(Record, frozen=True):
     #: the loss counters, such as `invalid`, that have increased in the last 24 hours
     recent_losses: Annotated[list[Name], msgspec.Meta(max_length=8)] = []
     gaps: TaskGaps | None = None
+    #: the tags of the first routes that it reads, and that it publishes on
+    inputs: _Tags = []
+    outputs: _Tags = []
 
 
 class ConnectorRow(Record, frozen=True):

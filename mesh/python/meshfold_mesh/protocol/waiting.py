@@ -11,12 +11,15 @@ import msgspec
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_native import split_key
 
 __all__ = (
     "NO_PRODUCER",
     "ORIGINS_NAMED_MAX",
     "ORIGINS_SHOWN_MAX",
     "SINCE_MS_MAX",
+    "WAITING",
+    "WAITING_UPSTREAM",
     "DeclaredOrigin",
     "WaitingOrigin",
     "waiting_problem",
@@ -27,6 +30,9 @@ ORIGINS_SHOWN_MAX: Final = 16
 ORIGINS_NAMED_MAX: Final = 5
 #: `WaitingOrigin.producer` for the second input of a left join, until that has an origin.
 NO_PRODUCER: Final = "a first event"
+#: The end of the subject of a warning. With the second, every origin is that of a consumer which waits itself.
+WAITING: Final = "waiting"
+WAITING_UPSTREAM: Final = "waiting upstream"
 #: The suggested `max_age` is twice the observed age plus this.
 AGE_MARGIN_S: Final = 5
 #: The start of the year 9000, which every platform can format.
@@ -52,7 +58,9 @@ class WaitingOrigin(Record, frozen=True):
     @property
     def text(self) -> str:
         """A phrase such as `truck-2 on truck-2/engine/fuel since 2030-01-01 00:03 UTC`."""
-        key = "" if self.key is None else f"the key {self.key!r} of "
+        device, own = split_key(self.key)
+        key = "" if own is None else f"the key {own!r} of "
+        key += "" if device in (None, self.producer) else f"the device {device} of "
         since = datetime.fromtimestamp(self.since_ms // 1000, UTC)
         cause = (
             ""
@@ -72,43 +80,36 @@ class DeclaredOrigin(WaitingOrigin, frozen=True):
 
 
 def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOrigin]) -> Problem:
-    """Return the warning about some origins.
+    """Return the warning about some origins. Its advice is for the first one.
 
     :param consumer: None for the operators in the node's own graph
     """
     whose = "its operators" if consumer is None else f"the consumer {consumer}"
-    text = f"{node}: results of {whose} are waiting for "
-    text += ", ".join(origin.text for origin in origins[:ORIGINS_NAMED_MAX])
+    others = dict.fromkeys(origin.producer for origin in origins[1:ORIGINS_NAMED_MAX])
+    others.pop(origins[0].producer, None)
+    text = f"{node}: results of {whose} are waiting for {origins[0].text}"
+    text += f", and for {', '.join(others)}" if others else ""
     text += " and others" if len(origins) > ORIGINS_NAMED_MAX else ""
-    fix = (
-        "if the producer is offline, wait: its events still count for eight days, or for its `offline_max`."
-        " If it is publishing, correct its clock. If it is gone for good, run "
-    )
-    sites = sorted({origin.route.partition("@")[2] for origin in origins[:ORIGINS_NAMED_MAX]})
-    fix += " or ".join(
-        f"`meshfold node retire NAME` at {site}, or `meshfold link rm {site}` if that whole site is lost"
-        if site
-        else "`meshfold node retire NAME`"
-        for site in sites
-    )
-    if any(origin.reported_cause is not None for origin in origins[:ORIGINS_NAMED_MAX]):
-        fix += ". A producer's report is not verified, so check a node that it names before you retire that"
-    if idle := [origin for origin in origins if origin.age_ms is not None]:
-        age_ms = max(origin.age_ms or 0 for origin in idle if origin.route == idle[0].route)
+    what = WAITING_UPSTREAM if all(origin.reported_cause for origin in origins) else WAITING
+    return Problem(ProblemKind.NODE, node, f"{consumer or ''} {what}", text, _advice(origins), "warning")
+
+
+def _advice(origins: Sequence[WaitingOrigin]) -> str:
+    first = origins[0]
+    if first.producer == NO_PRODUCER:
+        return "publish an event on that input; without one, results wait for eight days"
+    if first.age_ms is not None:
+        age_ms = max(origin.age_ms or 0 for origin in origins if origin.route == first.route)
         limit_s = 2 * age_ms // 1000 + AGE_MARGIN_S
-        advice = (
-            f"{idle[0].producer} is running, and its recent readings were up to {age_ms / 1000:.1f} s old"
+        return (
+            f"{first.producer} is running, and its recent readings were up to {age_ms / 1000:.1f} s old"
             f" when it published them. If none is ever older than {limit_s} s, declare"
-            f' max_age="{limit_s}s" for {idle[0].route} or its source'
+            f' max_age="{limit_s}s" for {first.route} or its source'
         )
-        fix = advice if len(idle) == len(origins) else f"{advice}. For the others: {fix}"
-    if declared := sum(isinstance(origin, DeclaredOrigin) for origin in origins):
-        advice = (
-            "results wait for a first event for one minute, and while its node is offline within its"
-            " `offline_max`. If that node is gone for good, run `meshfold node retire NAME` at its site"
-        )
-        fix = advice if declared == len(origins) else f"{advice}. For the others: {fix}"
-    if any(origin.producer == NO_PRODUCER for origin in origins):
-        advice = "publish an event on that input; without one, results wait for eight days"
-        fix = advice if len(origins) == 1 else f"{advice}. For the others: {fix}"
-    return Problem(ProblemKind.NODE, node, f"{consumer or ''} waiting", text, fix, "warning")
+    if first.reported_cause is not None:
+        return f"its report is not verified, so check {first.producer} before {first.reported_cause}"
+    site = first.route.partition("@")[2]
+    return (
+        "if it is offline, wait. If it is publishing, correct its clock. If it is gone for good, run"
+        f" `meshfold node retire {first.producer}`{site and ' at '}{site}"
+    )

@@ -35,6 +35,7 @@ from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.positions import position_option
 from meshfold_ops.lookup.consumers import (
     ConsumerRow,
+    accept_gaps,
     change_letters,
     consumer_of,
     consumer_rows,
@@ -130,6 +131,10 @@ def _details(rows: list[ConsumerRow]) -> list[str]:
         if counters := ", ".join(f"{what} {count}" for what, count in row.counters.items() if count):
             lines.append(f"{label}: {counters}")
         lines += [f"{label} is waiting for {origin.text}" for origin in row.waiting_for]
+        if row.gaps is not None:
+            lines.append(f"gaps of {label} (a rewind corrects the results of those that are filled):")
+            lines += [f"  {gap.state} gap{gap.place}: {gap.text}" for gap in row.gaps.rows]
+            lines += [f"  and {row.gaps.omitted} more"] * bool(row.gaps.omitted)
         lines += [] if row.queue is None else _queue_lines(row.queue)
         if row.dead and not row.running:
             lines.append(f"the dead letters of {label} are in its checkpoint: start it to see them")
@@ -159,7 +164,7 @@ def ls(
     rows = call.run(operation)
     documents = [msgspec.to_builtins(row) for row in rows]
     for document in documents:
-        del document["dead_letters"], document["waiting_for"]
+        del document["dead_letters"], document["waiting_for"], document["gaps"]
     call.emit({"consumers": documents}, lambda _: _table(rows))
 
 
@@ -173,7 +178,7 @@ def show(
 ) -> None:
     """Show a consumer, with its most recent dead letters and their errors.
 
-    For a pipeline, it also lists the origins that its results are waiting for, and since when.
+    It also lists the gaps in its input by device, and the origins that its results are waiting for.
 
     Exits with 1 if `--event` is not one of its dead letters.
 
@@ -251,6 +256,33 @@ def discard(call: Invocation, name: Name, node: OfNode = "", event: Events = Non
     """
     confirm(f"this removes dead letters of {name}", yes=yes)
     _change_letters(call, name, node, "discard", event)
+
+
+@app.command("accept-loss")
+@on_mesh
+def accept_loss(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
+    """Stop reporting the gaps of a consumer, and those that they have caused downstream.
+
+    Results that lack these events stay tainted STATE_PARTIAL. A rewind does not undo the acceptance. A gap is
+    reported again if it grows, or if its events arrive. The consumer must be running. Exits with 1 if it has
+    no gaps.
+
+    Example: meshfold consumer accept-loss bills --yes
+    """
+
+    async def operation(client: Node) -> list[str]:
+        tasks = await find_consumer(client, name, node)
+        if not all(row.running for row in await consumer_rows(client, tasks)):
+            raise ConfigError(
+                f"the consumer {name} does not run", fix="start it: its gaps are in its checkpoint", item=name
+            )
+        confirm(f"the gaps of {name} will no longer be reported, and its results stay incomplete", yes=yes)
+        return await accept_gaps(client, consumer=consumer_of(tasks[0]))
+
+    accepted = call.run(operation)
+    line = f"accepted the gaps of {', '.join(accepted)}" if accepted else f"{name} has no gaps"
+    call.emit({"name": name, "accepted": accepted}, lambda _: [line])
+    raise typer.Exit(ExitCode.HOLDS if accepted else ExitCode.DOES_NOT_HOLD)
 
 
 def _whole_consumer(tasks: Sequence[ListedTask]) -> ListedTask:

@@ -316,46 +316,49 @@ def set_retention(
 
 @app.command()
 @on_mesh
-def purge(
-    call: Invocation,
-    route: RouteText = "",
-    lost: Annotated[
-        bool, typer.Option("--lost", help="delete nothing, and only accept the loss of the missing events")
-    ] = False,
-    yes: Yes = False,
-) -> None:
-    """Delete the declaration and all stored events of a route, or accept the loss of some.
+def purge(call: Invocation, route: RouteText, yes: Yes = False) -> None:
+    """Delete the declaration and all stored events of a route.
 
     This frees the route's space in the store. Stop its producers first. Consumers keep what they have already
     read, such as the jobs of a queue, which `queue purge` removes.
 
-    With --lost, the stored events are kept. Those that the store has lost are no longer reported, and neither
-    are the gaps of the running consumers that read or write the route. The route may then have placeholders.
-    Without a route, the losses of all routes are accepted. Results that lack these events stay tainted
-    STATE_PARTIAL.
-
     Example: meshfold route purge edge/line/counts --yes
+    """
+    Address.parse(route)
+    confirm(f"this removes the declaration and every stored event of {route}", yes=yes)
+    call.emit(
+        call.run(lambda node: node.admin.query(DURABLE_PURGE, PurgeRequest(route))),
+        lambda purged: [
+            f"removed about {purged.events} events of {purged.route}",
+            "a queue keeps the jobs that it has already read: see `meshfold queue purge`",
+        ],
+    )
+
+
+@app.command("accept-loss")
+@on_mesh
+def accept_loss(call: Invocation, route: RouteText = "", yes: Yes = False) -> None:
+    """Stop reporting the events of a route that the store has lost.
+
+    This deletes nothing. It also accepts the gaps of the running consumers that read or write the route,
+    which may have placeholders. Without a route, the losses of all routes are accepted. Results that lack
+    these events stay tainted STATE_PARTIAL.
+
+    Example: meshfold route accept-loss edge/line/counts --yes
     """
     if route:
         Address.parse(route)
-    elif not lost:
-        raise ConfigError("the route is missing", fix="name it; `meshfold route ls` lists all", item="ROUTE")
-    if lost:
-        confirm(f"the lost events of {route or 'all routes'} will no longer be reported", yes=yes)
-    else:
-        confirm(f"this removes the declaration and every stored event of {route}", yes=yes)
-    done = "accepted the loss of" if lost else "removed about"
-    notes = [] if lost else ["a queue keeps the jobs that it has already read: see `meshfold queue purge`"]
+    confirm(f"the lost events of {route or 'all routes'} will no longer be reported", yes=yes)
+    notes: list[str] = []
 
     async def run(node: Node) -> PurgeResponse:
-        purged = await node.admin.query(DURABLE_PURGE, PurgeRequest(route, lost))
-        if lost and (consumers := await accept_gaps(node, route)):
+        accepted = await node.admin.query(DURABLE_PURGE, PurgeRequest(route, lost=True))
+        if consumers := await accept_gaps(node, route=route):
             notes.append(f"accepted the gaps of {', '.join(consumers)}")
-        return purged
+        return accepted
 
     call.emit(
-        call.run(run),
-        lambda purged: [f"{done} {purged.events} events of {purged.route}", *notes],
+        call.run(run), lambda lost: [f"accepted the loss of {lost.events} events of {lost.route}", *notes]
     )
 
 

@@ -216,7 +216,7 @@ def _lines(state: Status) -> list[str]:
         ),
         *([f"offline, as their roles allow: {', '.join(offline)}"] if offline else []),
         *(_group(group, answering) for group in state.groups),
-        *problem_lines(state.problems, state.warnings),
+        *problem_lines(state.problems, state.warnings, state.findings),
         *no_response_lines(state.silent),
     ]
 

@@ -40,7 +40,9 @@ from meshfold_mesh.protocol.consumers import (
     SyncTask,
     command_name,
 )
+from meshfold_mesh.protocol.gaps import TaskGaps
 from meshfold_mesh.protocol.report import REPORT, ReportQuery, TaskRow
+from meshfold_mesh.protocol.root_causes import route_tag
 from meshfold_mesh.protocol.waiting import WaitingOrigin
 
 if TYPE_CHECKING:
@@ -104,6 +106,7 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     dead_letters: list[DeadLetterRow]
     #: the origins that its results are waiting for, the longest wait first
     waiting_for: list[WaitingOrigin]
+    gaps: TaskGaps | None
 
 
 def consumer_of(task: ListedTask) -> ConsumerName:
@@ -242,6 +245,7 @@ async def consumer_rows(
             queue=None if state is None else state.queue,
             dead_letters=[] if state is None else state.letters,
             waiting_for=[] if state is None else state.waiting_for,
+            gaps=None if state is None else state.gaps,
         )
         for task, state, own in zip(tasks, states, progress, strict=True)
     ]
@@ -280,21 +284,36 @@ async def change_letters(
     return ChangedDeadLetters(letters, changed_events, unusable)
 
 
-async def accept_gaps(node: Node, route: str) -> list[str]:
-    """Accept the gaps that running consumers report in a route, or in all. Return the consumers.
+async def accept_gaps(node: Node, *, route: str = "", consumer: ConsumerName | None = None) -> list[str]:
+    """Accept the gaps of the running consumers, and those that follow from them. Return the consumers.
 
     Raises the same errors as `NodeAdmin.query`.
+
+    :param route: only the gaps in this route
+    :param consumer: only the gaps of this consumer
     """
     reports = (await node.admin.query_all(REPORT, ReportQuery())).answers
-    rows = [(name, row) for name, report in reports.items() for row in report.tasks if row.gaps is not None]
+    rows = [(name, row) for name, report in reports.items() for row in report.tasks]
 
-    async def accept(name: str, row: TaskRow) -> str:
-        accepted = await node.admin.query(
-            CONSUMER_ACCEPT, AcceptGaps(row.consumer, row.task, route), node=name
-        )
-        return row.consumer if accepted.had_gaps else ""
+    async def accept(name: str, row: TaskRow, only: str) -> TaskRow | None:
+        query = AcceptGaps(row.consumer, row.task, only)
+        return row if (await node.admin.query(CONSUMER_ACCEPT, query, node=name)).had_gaps else None
 
-    return sorted(set(await all_of(accept(*own) for own in rows)) - {""})
+    chosen = (
+        accept(name, row, route)
+        for name, row in rows
+        if row.gaps and consumer in (None, ConsumerName(row.consumer, "" if row.failover else name))
+    )
+    accepted = [row for row in await all_of(chosen) if row is not None]
+    affected = {tag for row in accepted for tag in row.outputs}
+    while further := {tag for _, row in rows if affected & {*row.inputs} for tag in row.outputs} - affected:
+        affected |= further
+    for name, row in rows:
+        # A gap that a rewind can correct is not a consequence of this loss.
+        gaps = [gap for gap in (row.gaps.rows if row.gaps else ()) if route_tag(gap.route) in affected]
+        for own in {gap.route for gap in gaps} - {gap.route for gap in gaps if gap.state == "filled"}:
+            accepted += filter(None, [await accept(name, row, own)])
+    return sorted({row.consumer for row in accepted})
 
 
 async def downstream_of(node: Node, tasks: Sequence[ListedTask], action: SeekAction) -> Downstream:

@@ -13,6 +13,7 @@ from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.leaders import control_of, groups_of
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
+from meshfold_mesh.protocol.root_causes import by_root_cause
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -52,7 +53,7 @@ def problems_of(node: Node, responses: Responses[Report], of_leader: Sequence[Pr
     """Return the leader's problems, and those that only the querying node has found.
 
     So a leader that is missing, cut off or compromised hides nothing. Which nodes respond is always this
-    node's own observation.
+    node's own observation. A problem that follows from another one is among the `consequences` of that.
     """
     inspector = node.diagnostics.inspector
     problems = [problem for problem in of_leader if problem.kind not in _OWN_KINDS]
@@ -60,12 +61,21 @@ def problems_of(node: Node, responses: Responses[Report], of_leader: Sequence[Pr
     own = findings(responses.answers, responses.silent, inspector.voters)
     problems += (problem for problem in own if _identity(problem) not in known)
     problems.sort(key=lambda problem: (problem.severity != "error", problem.line))
-    return problems + [problem for problem in inspector.clock_problems() if problem not in problems]
+    clocks = [problem for problem in inspector.clock_problems() if problem not in problems]
+    return by_root_cause(problems, responses.answers) + clocks
 
 
-def problem_lines(errors: list[str], warnings: list[str]) -> list[str]:
+def problem_lines(errors: list[str], warnings: list[str], problems: Sequence[Problem] = ()) -> list[str]:
     """Return what a command prints for two results of `lines_of`.
 
     Errors are last, so that they stay on the screen.
+
+    :param problems: their consequences are listed beneath their lines
     """
-    return [*(f"warning: {line}" for line in warnings), *(f"problem: {line}" for line in errors)]
+    consequences = {problem.line: problem.consequences for problem in problems}
+    return [
+        text
+        for label, lines in (("warning", warnings), ("problem", errors))
+        for line in lines
+        for text in (f"{label}: {line}", *(f"  as a result, {own}" for own in consequences.get(line, ())))
+    ]

@@ -592,6 +592,7 @@ class HandlerRunner(TaskRunner):
             if self._state.partition is not None and not command.is_forward:
                 self._state.partition.discard_earlier_assignments()
         if not command.is_forward:
+            self.commands.gaps.recompute(command.time_ns or 0)
             self._apply_supersessions()
         self._state.counters["skipped"] += skipped or 0
         return CommandResult(command.id, skipped)

@@ -119,6 +119,7 @@ class HandlerState:
         saved = checkpoints.state.joined()
         self._context = context
         self._name = name
+        self._route = route
         self._checkpoints = checkpoints
         self._offset = offset
         self._outputs = outputs
@@ -242,6 +243,7 @@ class HandlerState:
         offset = self._offset()
         self.counters["missed"] = 0 if offset is None else offset.missed
         record_losses(self._name, self.counters, self.head.counters, self._context.me.clock.now_ms())
+        self._context.record_denied(self.commands.gaps, self.counters, [self._route])
         self.counters[SHARED_LETTERS] = self.dead.shared_events
         self.head.counters = dict(+self.counters)
         return {

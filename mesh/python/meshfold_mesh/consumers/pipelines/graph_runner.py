@@ -132,7 +132,7 @@ class GraphRunner(TaskRunner):
     def accept_gaps(self, route: Address | None, now_ns: int) -> bool:
         """See `TaskRunner.accept_gaps`. Later results of a state that lacks input are not reported."""
         had_gaps = super().accept_gaps(route, now_ns)
-        if had_gaps and self.commands.gaps.summary(0, has_missed=False) is None:
+        if had_gaps and self.commands.gaps.are_accepted:
             self.state.head.missing.affected_until_ns.clear()
         return had_gaps
 
@@ -568,6 +568,7 @@ class GraphRunner(TaskRunner):
 
     def _capture(self, offset: ReaderOffset | None) -> tuple[SavedParts, list[OutputBatch]]:
         checkpoints = self.checkpoints
+        self._context.record_denied(self.commands.gaps, self.state.counters, self.spec.inputs)
         parts, outputs = self.state.capture(offset, whole=checkpoints.wants_snapshot())
         if checkpoints.wants_snapshot(parts):
             parts, more = self.state.capture(offset, whole=True)

@@ -135,7 +135,7 @@ class KeptResults:
             for _, last_ns in self._own.late:
                 # Its window is still open if all later input has expired.
                 if last_ns > self._newest_ns and (span := stored.span_at(last_ns)):
-                    self._records.add_kept(self._outputs[address].text, *span, now_ns)
+                    self._records.add_kept(self._outputs[address].text, "", span, now_ns)
         if self._own.outputs:
             self._records.remove_late(self._own.since_ns, self._own.until_ns)
 
@@ -176,7 +176,7 @@ class KeptResults:
                 if self._may_exist(address, event, has_late=has_late):
                     omitted.add(event.seq)
                     if has_late:
-                        self._records.add_kept(route.text, first_ns, last_ns, now_ns)
+                        self._records.add_kept(route.text, event.device or "", (first_ns, last_ns), now_ns)
             elif not (self._is_replay or event.provisional) and address in own.outputs:
                 own.outputs.remove(address)
         return omitted

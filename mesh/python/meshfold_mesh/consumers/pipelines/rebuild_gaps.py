@@ -22,8 +22,8 @@ from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.consumers.gap_records import GapRecords
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.gap_recorder import GapRecorder
 from meshfold_mesh.consumers.pipelines.lookback import is_stateless, lookbacks, rebuilt_from, window_before_ns
 from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, number_of
 from meshfold_mesh.consumers.pipelines.output_progress import report_batch
@@ -64,7 +64,7 @@ class RebuildGaps:
         head: TaskHeader,
         graph: Graph,
         task: Task,
-        records: GapRecords,
+        recorder: GapRecorder,
         rewind: Rewind | None,
         backfill: Rewind | None,
         now_ns: Callable[[], int],
@@ -73,7 +73,7 @@ class RebuildGaps:
         self._head = head
         self._graph = graph
         self._task = task
-        self._records = records
+        self._recorder = recorder
         self._rewind = rewind
         self._now_ns = now_ns
         #: A run that begins a rewind gives the header another one.
@@ -274,8 +274,13 @@ class RebuildGaps:
             overlapped = {} if gap.is_filled else self._overlapped(gap)
             since_ns = min(overlapped.values(), default=0)
             until_ns = max(since_ns, gap.until_ns)
-            record = Gap(_CAUSE, since_ns, until_ns, id=gap_id, is_filled=not overlapped)
-            self._record(self._given(gap.address), record)
+            if overlapped or gap.is_filled:
+                record = Gap(_CAUSE, since_ns, until_ns, id=gap_id, is_filled=gap.is_filled)
+                # Such a gap stands for input that only an operator may have replayed.
+                is_stored = gap.address == ALL_INPUTS and not self._spec.live_inputs
+                self._recorder.add(b"", record, self._inputs.get(gap.address), is_stored=is_stored)
+            else:
+                self._recorder.remove(gap_id)
             for address, first_ns in () if gap.is_filled else self._outputs(gap).items():
                 end_ns = min(END_OF_TIME_NS, gap.until_ns + self.lookbacks().get(address, END_OF_TIME_NS))
                 if address not in overlapped and (first_ns is not None or end_ns == END_OF_TIME_NS):
@@ -290,9 +295,6 @@ class RebuildGaps:
             self.missing.gaps = {gap_id: self.missing.gaps[gap_id] for gap_id in self.missing.pending}
 
     # Reporting them
-
-    def _record(self, route: Route[Any] | None, gap: Gap) -> None:
-        self._records.add(b"", "" if route is None else route.text, gap, self._now_ns())
 
     def reports_before(self, outputs: Sequence[OutputBatch], kept_ns: int) -> list[OutputBatch]:
         """Record the first result of each output that the missing input taints, and return its gap.
@@ -312,9 +314,8 @@ class RebuildGaps:
             if (result := next((own for own in tainted if kept_ns <= own.time <= until_ns), None)) is None:
                 continue
             del affected[output.address]
-            self._record(
-                spec.inputs[0] if len(spec.inputs) == 1 else None, Gap(_CAUSE, result.time, result.time)
-            )
+            only_input = spec.inputs[0] if len(spec.inputs) == 1 else None
+            self._recorder.add(b"", Gap(_CAUSE, result.time, result.time), only_input, is_stored=False)
             if route in spec.reported_outputs:
                 reports.append(report_batch(route, event_gap(result, _CAUSE)))
         return reports

@@ -354,6 +354,7 @@ class Rewinder:
         state.head.marks = ResultMarks(marks.newest, recomputed, marks.repeated_ns if rewind.is_silent else 0)
         state.rebuild.end_replay(rewind)
         state.task.restore_unchanged()
+        state.recorder.repeat_acceptance()
         state.head.rewind = None
         if not rewind.is_silent:
             state.head.epoch_seed = state.head.state_id

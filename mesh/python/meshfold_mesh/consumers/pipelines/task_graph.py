@@ -28,6 +28,7 @@ from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.closed_windows import ClosedWindows
+from meshfold_mesh.consumers.pipelines.gap_recorder import GapRecorder
 from meshfold_mesh.consumers.pipelines.kept_results import KeptResults
 from meshfold_mesh.consumers.pipelines.lookback import window_ns
 from meshfold_mesh.consumers.pipelines.rebuild_gaps import RebuildGaps
@@ -52,13 +53,11 @@ from meshfold_native import (
     event_gap,
     format_level_of,
     guard_batch,
-    known_routes,
     published,
     push_progress,
     restore,
     set_intermediate,
     set_storage_time,
-    take_gaps,
 )
 
 __all__ = ("TaskGraph",)
@@ -182,12 +181,22 @@ class TaskGraph:
                 restore(graph, route, [], number + 1)
             self._taps = self._attach_taps()
 
+        self.recorder = GapRecorder(
+            spec=spec,
+            graph=graph,
+            task=self.task,
+            records=self.commands.gaps,
+            offset=self.offset,
+            rewind=rewind,
+            backfill=self.backfill,
+            now_ns=lambda: clock.now()[0],
+        )
         self.rebuild = RebuildGaps(
             spec=spec,
             head=head,
             graph=graph,
             task=self.task,
-            records=self.commands.gaps,
+            recorder=self.recorder,
             rewind=rewind,
             backfill=self.backfill,
             now_ns=lambda: clock.now()[0],
@@ -319,7 +328,7 @@ class TaskGraph:
     def clear(self, clearing: Clearing) -> None:
         """Have the task begin empty after the next commit. It raises the errors of `Task.clear`."""
         self.task.clear(clearing)
-        self.record_gaps()
+        self.recorder.record()
 
     def close(self) -> None:
         """End the task and its graph. It may take long if the task `has_workers`."""
@@ -357,20 +366,6 @@ class TaskGraph:
             push_progress(
                 self.graph, self._inputs.given(event.route), content, event.producer, event.route.tag
             )
-
-    def record_gaps(self) -> None:
-        """Record the gaps of the last steps for `meshfold status`."""
-        gaps = take_gaps(self.graph)
-        if not (gaps and self.spec.is_stateful):
-            return
-        replay = self.backfill or self.rewind
-        since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
-        texts = {route.tag: route.text for route in known_routes(self.graph)}
-        keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self.task.keeps_late_events()
-        for tag, producer, gap in gaps:
-            is_published = gap.until_ns is None or gap.until_ns >= since_ns
-            if is_published and not (keeps_late and gap.cause == "late"):
-                self.commands.gaps.add(tag + producer, texts.get(tag, ""), gap, self._clock.now()[0])
 
     @property
     def report_s(self) -> float:
@@ -410,7 +405,7 @@ class TaskGraph:
         outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])
         head.steady_ns = self._clock.now()[1]
         head.has_offset = offset is not None
-        self.record_gaps()
+        self.recorder.record(outputs)
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
         if self.rewind is not None:

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import shlex
 import time
+from collections.abc import Sequence
 from typing import Any, Final, Literal
 
 from meshfold_core.errors import FrameRejected, GrantDenied
+from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.member.this_node import ThisNode
@@ -71,6 +73,12 @@ class EarlierKeys:
         elif answer.result != "not_ended" and grants == self._grants:
             self._refusals[query] = answer.result
         return answer.result
+
+    def refused(self, routes: Sequence[Route[Any]]) -> list[str]:
+        """Return those of some routes that have events from before the present permission of this node."""
+        refusals = self._refusals.items() if list(self._me.grants) == self._grants else ()
+        addresses = {Address.parse(query.route) for query, why in refusals if why == "before_permission"}
+        return [route.text for route in routes if any(map(route.addr.covers, addresses))]
 
     async def is_invented(self, route: Route[Any], key_epochs: bytes) -> bool:
         """Return whether a frame names epochs that the voters have not announced.

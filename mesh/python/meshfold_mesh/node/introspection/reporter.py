@@ -32,7 +32,6 @@ from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.protocol.field_types import as_version_text
 from meshfold_mesh.protocol.findings import backlog_problems, bridge_problem
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
-from meshfold_mesh.protocol.gaps import LATE_FIX
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import (
     FAILED,
@@ -200,7 +199,7 @@ class Reporter:
                 authorizer.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
             ),
             totals=sums.totals,
-            tasks=[row for row in tasks if authorizer.may_read(row.route)],
+            tasks=[_visible(row, authorizer.may_read) for row in tasks if authorizer.may_read(row.route)],
             connectors=[row for row in connectors if authorizer.may_read(row.route)],
             declares=self._consumer_runtime.declared(),
             campaigns=self._consumer_runtime.electorate.campaigns(),
@@ -394,5 +393,19 @@ def _late_events(me: ThisNode) -> list[Problem]:
     """Report late events. This is only a warning, because the count never decreases."""
     late = sum(operator.dropped.get("late", 0) for operator in me.graph.operators())
     text = f"{me.name}: events that its operators have dropped as late since the start: {late}"
-    fix = f"see `meshfold status --flow`; {LATE_FIX}"
+    fix = (
+        "see `meshfold status --flow`; if their producer publishes out of order, correct its clock or increase"
+        " `out_of_orderness`"
+    )
     return [Problem(ProblemKind.NODE, me.name, "late events", text, fix, "warning")] if late else []
+
+
+def _visible(row: TaskRow, may_read: Callable[[str], bool]) -> TaskRow:
+    """Return a row whose gaps name only the routes that the requester may read, and their devices."""
+    if row.gaps is None:
+        return row
+    gaps = [
+        gap if gap.route and may_read(gap.route) else structs.replace(gap, route="", device="")
+        for gap in row.gaps.rows
+    ]
+    return structs.replace(row, gaps=structs.replace(row.gaps, rows=gaps))

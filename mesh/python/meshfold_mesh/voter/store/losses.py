@@ -55,7 +55,7 @@ class StoreLosses:
             text = f"the store has lost events of {more} more routes"
             fix = (
                 "start their producers and keep them running until this problem clears,"
-                " or accept all losses with `meshfold route purge --lost --yes`"
+                " or accept all losses with `meshfold route accept-loss`"
             )
             problems.append(Problem(ProblemKind.STORE, "", "", text, fix, count=more))
         return problems
@@ -80,7 +80,7 @@ class StoreLosses:
             f"the store has lost {what} of {route} (written by {names})",
             "start the producers, which refill it from their outboxes,"
             " and keep them running until this problem clears;"
-            f" if that is not possible, accept the loss with `meshfold route purge {route} --lost --yes`",
+            f" if that is not possible, accept the loss with `meshfold route accept-loss {route}`",
         )
 
     async def require_counted(self, pattern: str) -> None:

@@ -1,0 +1,116 @@
+"""`GapRecorder`: adds the gaps that a graph has found to the `GapRecords` of its task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from meshfold_core.graph import Graph
+from meshfold_core.model.registry import Taint
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
+from meshfold_mesh.consumers.gap_records import Finding, GapRecords
+from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
+from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
+from meshfold_native import Gap, accept_gaps, batch_events, first_partial, known_routes, split_key, take_gaps
+
+__all__ = ("GapRecorder",)
+
+#: A stage finds these gaps when it gets the events, too late for their results.
+_LATE: Final = ("late", "late_version")
+
+
+class GapRecorder:
+    """The recorder of one run.
+
+    :param rewind: the rewind that it replays
+    """
+
+    def __init__(
+        self,
+        *,
+        spec: TaskSpec,
+        graph: Graph,
+        task: Task,
+        records: GapRecords,
+        offset: SavedOffset,
+        rewind: Rewind | None,
+        backfill: Rewind | None,
+        now_ns: Callable[[], int],
+    ) -> None:
+        self._spec = spec
+        self._graph = graph
+        self._task = task
+        self._records = records
+        self._offset = offset
+        self._now_ns = now_ns
+        self._inputs = RouteFinder(spec.inputs)
+        self._recomputes = rewind is not None and not rewind.is_silent
+        replay = backfill or rewind
+        #: The run publishes no results from before this time.
+        self._since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
+
+    def record(self, outputs: Sequence[OutputBatch] = ()) -> None:
+        """Record the gaps of the last steps, and which of them have tainted their results."""
+        gaps = take_gaps(self._graph)
+        if not self._spec.is_stateful:
+            return
+        routes = {route.tag: route for route in known_routes(self._graph)} if gaps else {}
+        keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self._task.keeps_late_events()
+        live = {route.tag for route in self._spec.live_inputs}
+        for tag, producer, gap in gaps:
+            is_published = gap.until_ns is None or gap.until_ns >= self._since_ns
+            # Otherwise a pipeline upstream has dropped the events, so they are not in the input.
+            is_own = gap.root == producer
+            if is_published and not (keeps_late and is_own and gap.cause == "late"):
+                is_stored = is_own and gap.cause in _LATE and tag not in live
+                self.add(tag + producer, gap, routes.get(tag), is_stored=is_stored)
+        self._add_marks(outputs)
+        self._records.drop_harmless()
+
+    def add(self, name: bytes, gap: Gap, route: Route[Any] | None, *, is_stored: bool) -> None:
+        """Record one gap.
+
+        :param name: the tags of its route and its producer, if it has them
+        :param is_stored: whether the input has its events
+        """
+        finding: Finding = "repeated" if self._recomputes else "stored" if is_stored else "missing"
+        place = ("" if route is None else route.text, self._device(name, gap, route))
+        self._records.add(name, gap, place, finding, self._now_ns())
+
+    def remove(self, gap_id: int) -> None:
+        """Forget a gap that was added without a name."""
+        self._records.remove(b"", gap_id)
+
+    def _device(self, name: bytes, gap: Gap, route: Route[Any] | None) -> str:
+        """Return the device of a gap or, if it has none, the node that has published its events."""
+        device = split_key(gap.key)[0]
+        if device is None and route is not None:
+            device = self._inputs.given(route).addr.device_of(route.addr)
+        offset = self._offset.offset
+        if device is None and offset is not None and (known := offset.producers.get(name)) is not None:
+            # A consumer is a producer of its own, whichever node runs it.
+            device = known.name if known.writer == name[8:] else None
+        return device or ""
+
+    def _add_marks(self, outputs: Sequence[OutputBatch]) -> None:
+        now_ns = self._now_ns()
+        routes = {route.address: route for route in self._spec.outputs}
+        newest: dict[str, int] = {}
+        for output in outputs if self._records.awaits_marks(now_ns) else ():
+            if output.count and first_partial(output.meta, END_OF_TIME_NS) is not None:
+                for event in batch_events(routes[output.address], output.meta, None, bytes(8), bytes(8), ()):
+                    if Taint.STATE_PARTIAL in event.taints and not event.provisional:
+                        device = event.device or ""
+                        newest[device] = max(event.time, newest.get(device, event.time))
+        for device, time_ns in newest.items():
+            self._records.add_mark(device, time_ns, now_ns)
+
+    def repeat_acceptance(self) -> None:
+        """At the end of a replay, tell the rebuilt stages that the operator has accepted their gaps."""
+        if self._records.accepted_ns and self._records.are_accepted:
+            accept_gaps(self._graph, self._records.accepted_ns)
