@@ -202,7 +202,8 @@ impl Interval {
             out.drop(DropReason::Expired, &item);
         } else if time.saturating_add(self.tolerance()) <= closed || has_lost_partner {
             self.state.late += 1;
-            self.watermarks.lose(Cause::Late, &key, (time, time), out);
+            self.watermarks
+                .lose_item(Cause::Late, &key, &item, time, out);
             reject(port, item, DropReason::Late, out);
         } else if item.edge != 0 && self.index.ids.contains(&(port, item.id)) {
             self.state.duplicates += 1;
@@ -225,7 +226,7 @@ impl Interval {
             self.watermarks.schedule(&key, self.due_of(place));
         } else {
             self.watermarks
-                .lose(Cause::Dropped, &key, (time, time), out);
+                .lose_item(Cause::Dropped, &key, &item, time, out);
             out.drop(DropReason::OverflowNewest, &item);
             if self.index.items.is_shared() {
                 out.blame(&item, ProducerFault::Items);

@@ -213,7 +213,7 @@ impl Lookup {
             Some(waiting) => {
                 waiting
                     .watermarks
-                    .lose(Cause::Dropped, &item.key, (item.time, item.time), out);
+                    .lose_item(Cause::Dropped, &item.key, item, item.time, out);
             }
             None => out.lose(Cause::Dropped, item),
         }

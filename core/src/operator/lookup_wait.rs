@@ -123,7 +123,7 @@ impl WaitingItems {
             };
             out.drop_held(reason, &item);
             self.watermarks
-                .lose(cause, &item.key, (item.time, item.time), out);
+                .lose_item(cause, &item.key, &item, item.time, out);
         }
     }
 

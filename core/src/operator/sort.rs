@@ -73,7 +73,8 @@ impl Sort {
         };
         if time <= arrival.watermark.max(arrival.floor) {
             self.state.late += 1;
-            self.watermarks.lose(Cause::Late, &key, (time, time), out);
+            self.watermarks
+                .lose_item(Cause::Late, &key, &item, time, out);
             out.drop(DropReason::Late, &item);
         } else {
             self.watermarks.record_publication(&mut item, time, out);

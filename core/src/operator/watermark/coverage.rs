@@ -80,7 +80,7 @@ impl Watermarks {
             time > self.of_key(key) || (arrival.origin != 0 && time > arrival.own_watermark);
         let is_late = is_in_order || self.gap_taints(key, time, time) != 0;
         if is_late {
-            self.lose_result(Cause::Late, key, (time, fired), out);
+            self.lose_late(key, item, (time, fired), out);
             item.mark(STATE_PARTIAL);
         }
         is_late
@@ -120,8 +120,35 @@ impl Watermarks {
         times: (i64, i64),
         out: &mut Out,
     ) {
-        let (writer, gap) = self.find_gap(cause, key, times, out);
+        let (writer, gap) = self.find_gap(cause, key, times, None, out);
         self.set_gap(writer, &gap, out);
+    }
+
+    /// Like `lose`, for one item, whose writer the gap then names.
+    #[cold]
+    pub(in crate::operator) fn lose_item(
+        &mut self,
+        cause: Cause,
+        key: &Key,
+        item: &Item,
+        time: i64,
+        out: &mut Out,
+    ) {
+        let (writer, gap) = self.find_gap(cause, key, (time, time), Some(item), out);
+        self.set_gap(writer, &gap, out);
+    }
+
+    /// Like `lose_result`, for the results that an item is too late for.
+    #[cold]
+    pub(in crate::operator) fn lose_late(
+        &self,
+        key: &Key,
+        item: &Item,
+        times: (i64, i64),
+        out: &mut Out,
+    ) {
+        let (writer, gap) = self.find_gap(Cause::Late, key, times, Some(item), out);
+        self.tell(writer.origin(0), News::Gap(gap), out);
     }
 
     /// Like `lose`, for the results between two times. It affects no other result of this stage.
@@ -133,7 +160,7 @@ impl Watermarks {
         times: (i64, i64),
         out: &mut Out,
     ) {
-        let (writer, gap) = self.find_gap(cause, key, times, out);
+        let (writer, gap) = self.find_gap(cause, key, times, None, out);
         self.tell(writer.origin(0), News::Gap(gap), out);
     }
 
@@ -142,14 +169,20 @@ impl Watermarks {
         cause: Cause,
         key: &Key,
         times: (i64, i64),
+        item: Option<&Item>,
         out: &mut Out,
     ) -> (WriterId, Gap) {
-        let known = self.keys.get(key).and_then(|it| it.state.sources.last());
-        let writer = known.copied().unwrap_or_default();
+        let sources = self.sources_of(key);
+        let writer = sources.last().copied().unwrap_or_default();
+        // Any writer of the key can hold the gap, but an operator must not be told of the wrong one.
+        let only = (sources.len() == 1 && !self.is_shared(key)).then_some(writer);
+        let of_item = item.map(|item| item.origin.id.writer());
+        let named = of_item.filter(|it| *it != WriterId::default()).or(only);
+        let named = named.unwrap_or_default();
         let [since, until] = [times.0, times.1].map(|time| time.clamp(TIMES.0, TIMES.1));
         let mut gap = Gap::new(cause, Scope::Key(key.clone()), since, until);
-        gap.root = writer.producer;
-        out.found(writer, &gap);
+        gap.root = named.producer;
+        out.found(named, &gap);
         (writer, gap)
     }
 

@@ -166,7 +166,8 @@ impl<S: Shape> Windowed<S> {
             Fit::Late => {
                 self.state.late += u64::from(!item.is_provisional);
                 if !item.is_provisional {
-                    self.watermarks.lose(Cause::Late, &key, (time, time), out);
+                    self.watermarks
+                        .lose_item(Cause::Late, &key, &item, time, out);
                 }
                 reject(item, DropReason::Late, out);
             }
@@ -222,7 +223,7 @@ impl<S: Shape> Windowed<S> {
         {
             // It is in time only for the later ones of its windows.
             self.watermarks
-                .lose_result(Cause::Late, key, (first, open.done), out);
+                .lose_late(key, &item, (first, open.done), out);
         }
         let (number, is_shown) = (open.number, open.shown != UNKNOWN);
         let update = item.is_provisional.then_some(item.result);

@@ -169,11 +169,9 @@ class GapRecords(msgspec.Struct, array_like=True):
         """Merge the older half: the records of each device or, if that frees too little, of all devices."""
         while len(self.records) > RECORDS_MAX:
             older = [self.records.pop(name) for name in list(self.records)[: RECORDS_MAX // 2]]
-            has_places = (
-                len({(own.cause, own.state, own.route, own.device) for own in older}) < len(older) // 2
-            )
+            places = {(own.cause, own.state, own.route, own.device) for own in older}
             for record in older:
-                place = f" {record.route} {record.device}" if has_places else ""
+                place = f" {record.route} {record.device}" if len(places) < len(older) // 2 else ""
                 name = f"{record.cause} {record.state}{place}".encode()
                 merged = self.records.setdefault(name, record)
                 if merged.state != record.state:

@@ -233,7 +233,8 @@ def dead_letter_problem(node: str, row: TaskRow) -> Problem | None:
     label = task_label(row.consumer, row.task)
     text = f"{node}: the consumer {label} has dead letters: {count}"
     option = "" if row.failover else f" --node {node}"
-    fix = f"fix the error that `consumer show` prints, and run `meshfold consumer redrive {row.consumer}{option}`"
+    command = f"meshfold consumer redrive {row.consumer}{option}"
+    fix = f"fix the error that `consumer show` prints, and run `{command}`"
     if row.gauges.get("dead_letters_full"):
         text += "; its dead-letter store is full, so it waits until some are redriven or discarded"
     return Problem(ProblemKind.DEAD_LETTERS, node, label, text, fix)

@@ -30,7 +30,7 @@ ORIGINS_SHOWN_MAX: Final = 16
 ORIGINS_NAMED_MAX: Final = 5
 #: `WaitingOrigin.producer` for the second input of a left join, until that has an origin.
 NO_PRODUCER: Final = "a first event"
-#: The end of the subject of a warning. With the second, every origin is that of a consumer which waits itself.
+#: The end of the subject of a warning. With the second, every origin is a consumer that waits itself.
 WAITING: Final = "waiting"
 WAITING_UPSTREAM: Final = "waiting upstream"
 #: The suggested `max_age` is twice the observed age plus this.

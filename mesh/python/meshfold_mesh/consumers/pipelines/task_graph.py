@@ -115,13 +115,12 @@ class TaskGraph:
         self.kept = KeptResults(spec.outputs, saved, self.commands.gaps, rewind)
         head.is_replaying |= bool(self.new_inputs) or not head.has_offset
         self._filter = self._result_filter()
-        graph = Graph(
+        graph = self.graph = Graph(
             name=spec.name.consumer,
             clock=self._clock,
             producer=checkpoints.producer,
             incarnation=producer_id.incarnation if self._filter is None else self._filter.graph_incarnation,
         )
-        self.graph = graph
         self._numbered = RouteSelection(graph, self._is_numbered)
         stored = {*spec.inputs, *spec.live_inputs, *(route for route in spec.outputs if route.has_history)}
         set_intermediate(graph, [route.tag for route in (*spec.routes, *spec.outputs) if route not in stored])

@@ -48,6 +48,7 @@ from meshfold_mesh.protocol.report import (
     Report,
     ReportQuery,
     SavedTask,
+    TaskRow,
     VoterReport,
     queries_for,
     truncated_report,
@@ -394,8 +395,8 @@ def _late_events(me: ThisNode) -> list[Problem]:
     late = sum(operator.dropped.get("late", 0) for operator in me.graph.operators())
     text = f"{me.name}: events that its operators have dropped as late since the start: {late}"
     fix = (
-        "see `meshfold status --flow`; if their producer publishes out of order, correct its clock or increase"
-        " `out_of_orderness`"
+        "see `meshfold status --flow`; if their producer publishes out of order, correct its clock or"
+        " increase `out_of_orderness`"
     )
     return [Problem(ProblemKind.NODE, me.name, "late events", text, fix, "warning")] if late else []
 
