@@ -36,6 +36,8 @@ PY
 "$root/.venv/bin/python" -m mypy --strict --python-executable "$place/venv/bin/python" typed.py
 "$root/.venv/bin/pyright" --pythonpath "$place/venv/bin/python" typed.py
 "$place/venv/bin/meshfold" version
+"$place/venv/bin/meshfold" node monitoring dashboard | cmp - "$root/helm/meshfold/monitoring/dashboard.json"
+"$place/venv/bin/meshfold" node monitoring alerts | cmp - "$root/helm/meshfold/monitoring/alerts.yaml"
 "$place/venv/bin/meshfold" up --ui --for 5s --json >"$place/up.json"
 "$place/venv/bin/python" "$root/tools/check_up.py" --short "$place/up.json"
 

@@ -20,6 +20,7 @@ from mesh.tests.support.healthy_node import CONTROL, WELL
 from meshfold_mesh.protocol.problem import Problem, ProblemKind, Severity
 from meshfold_mesh.protocol.report import ConsumerLag, MeshHealth, Report, VoterReport
 from meshfold_mesh.telemetry.metrics import render
+from meshfold_ops.cli.app import run_command
 
 FOLDER = Path(__file__).parents[3] / "helm/meshfold/monitoring"
 ALERTS: list[dict[str, Any]] = [
@@ -91,6 +92,13 @@ def test_the_dashboard_can_be_imported() -> None:
     for variable in DASHBOARD["templating"]["list"]:
         metric, label = re.fullmatch(r"label_values\((\w+), (\w+)\)", variable["query"]["query"]).groups()  # type: ignore[union-attr] # it has this form
         assert label in LABELS[metric]
+
+
+@pytest.mark.parametrize("name", ["dashboard.json", "alerts.yaml"])
+def test_the_command_prints_the_files_of_the_chart(name: str, capfd: pytest.CaptureFixture[str]) -> None:
+    """A chart can read only its own files, so the package has copies."""
+    assert run_command(["node", "monitoring", Path(name).stem]) == 0
+    assert capfd.readouterr().out == (FOLDER / name).read_text(), "copy it to meshfold_ops/deploy/monitoring"
 
 
 def test_a_query_of_what_does_not_exist_is_found() -> None:
@@ -198,7 +206,6 @@ def test_an_old_count_of_missed_events_raises_no_alert_in_a_new_pod(tmp_path: Pa
 def run_promtool(tmp_path: Path, case: Mapping[str, object]) -> None:
     if shutil.which("promtool") is None and not os.environ.get("CI"):
         pytest.skip("promtool was not found: install Prometheus")
-    (tmp_path / "test.yaml").write_text(
-        json.dumps({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": [case]})
-    )
+    settings = {"rule_files": [str(FOLDER / "alerts.yaml")], "evaluation_interval": case["interval"]}
+    (tmp_path / "test.yaml").write_text(json.dumps({**settings, "tests": [case]}))
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yaml"], check=True)

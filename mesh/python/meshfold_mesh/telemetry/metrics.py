@@ -334,6 +334,19 @@ def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
         ),
         by="type",
     )
+    stages = _Table[QueueRow](("node", "consumer", "task"), [])
+    for report in reports:
+        stages.rows.extend(
+            ((report.name, *row.task.rsplit("/", 1)), row)
+            for row in report.rows.queues
+            if row.task is not None
+        )
+    yield stages.counter(
+        "meshfold_consumer_dropped",
+        _drops,
+        "Events that the stages of a task have dropped since its last start or rewind, by reason.",
+        by="reason",
+    )
 
 
 def _lag_metrics(reports: list[Report]) -> Iterator[Metric]:

@@ -9,7 +9,7 @@ import copy
 import sys
 from collections.abc import Sequence
 from functools import cache
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -137,6 +137,22 @@ def schema() -> None:
     from meshfold_mesh.member.config import json_schema
 
     put(json.dumps(json_schema(), indent=2) + "\n")
+
+
+@members.node_app.command()
+def monitoring(
+    file: Annotated[Literal["dashboard", "alerts"], typer.Argument(help="the file to print")],
+) -> None:
+    """Print the Grafana dashboard or the Prometheus alerting rules for the metrics of nodes.
+
+    Import the dashboard (JSON) in Grafana, and add the alerts (YAML) to the `rule_files` of Prometheus.
+
+    Example: meshfold node monitoring dashboard > meshfold-dashboard.json
+    """
+    from importlib.resources import files
+
+    name = {"dashboard": "dashboard.json", "alerts": "alerts.yaml"}[file]
+    put((files("meshfold_ops") / "deploy" / "monitoring" / name).read_text("utf-8"))
 
 
 def run() -> None:
