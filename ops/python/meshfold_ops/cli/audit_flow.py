@@ -70,7 +70,7 @@ def _flow_line(row: FlowRow, *, has_several_runs: bool) -> str:
     return (
         _equation(row, refetched_text(row) + dead_letters, row.pending)
         + (f"  unknown tail (up to {row.unknown_tail}, or more if disconnected)" if row.unknown_tail else "")
-        + ("" if row.incarnation or row.offered else "  no producer seen")
+        + _nothing_read(row)
         + _task(row)
         + (_producer_run(row) if row.incarnation and has_several_runs else "")
         + (f"  reads the store {lag_text(row)}" if lag_text(row) else "")
@@ -82,6 +82,13 @@ def _equation(row: FlowRow | QueueRow, after_dropped: str, pending: int) -> str:
         f"{row.route:<28} {row.reader:<8} offered {row.offered} = delivered {row.delivered}"
         f" + dropped {_dropped(row.dropped)}{after_dropped} + pending {pending}"
     )
+
+
+def _nothing_read(row: FlowRow) -> str:
+    if row.incarnation or row.offered:
+        return ""
+    # The accounts of a task begin with each run, which resumes after the events of the earlier ones.
+    return "  no producer seen" if row.task is None else "  no new event since its last start or rewind"
 
 
 def _task(row: FlowRow | QueueRow) -> str:

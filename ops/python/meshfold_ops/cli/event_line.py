@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import re
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from meshfold_core.history.gap import time_text
 from meshfold_mesh.protocol.event_search import Effect
 from meshfold_mesh.protocol.lineage import Cause
 
-__all__ = ("RETENTION_HINT", "event_line")
+if TYPE_CHECKING:
+    from meshfold_ops.lookup.omissions import InputEvent
+
+__all__ = ("RETENTION_HINT", "event_line", "input_line", "key_text")
 
 RETENTION_HINT: Final = (
     "a node retains causes only while it runs, and by default only those of its last 8"
@@ -29,10 +32,23 @@ def event_line(tree: Cause | Effect) -> str:
     what = tree.route or "an event"
     if isinstance(tree, Cause):
         what += f" (reported by {tree.reported_by})" if tree.reported_by else ""
-        for name, part in (("device", tree.device), ("key", tree.key)):
-            what += "" if part is None else f" {name} {json.dumps(part, ensure_ascii=False)}"
-        what += "" if tree.value is None else f" = {tree.value}"
+        what += _content(tree)
     return f"{what} {place}{by}{_clock(tree.time)}  {tree.event}"
+
+
+def input_line(event: InputEvent) -> str:
+    """Return the route, key, value, time and id of an event."""
+    return f"{event.route}{_content(event)}{_clock(event.time)}  {event.event}"
+
+
+def key_text(device: str | None, key: str | None) -> str:
+    """Return those of a device and a key that are given, each after a space."""
+    parts = ((name, part) for name, part in (("device", device), ("key", key)) if part is not None)
+    return "".join(f" {name} {json.dumps(part, ensure_ascii=False)}" for name, part in parts)
+
+
+def _content(event: Cause | InputEvent) -> str:
+    return key_text(event.device, event.key) + ("" if event.value is None else f" = {event.value}")
 
 
 def _clock(time_ns: int | None) -> str:

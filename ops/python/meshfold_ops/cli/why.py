@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
-from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import msgspec
 import typer
 
-from meshfold_core.errors import ConfigError, GrantDenied, MeshfoldError
-from meshfold_core.model.address import Address
-from meshfold_core.model.registry import Taint
+from meshfold_core.errors import ConfigError
 from meshfold_mesh.protocol.event_search import FoundLineage
 from meshfold_mesh.protocol.lineage import EVENTS_MAX, PAGE_CAUSES, Cause
-from meshfold_mesh.route_lookup.routes import stored_route
 from meshfold_ops.cli.cause_remarks import omission
 from meshfold_ops.cli.cause_trace import export_causes, export_settings
 from meshfold_ops.cli.effects import show_effects
 from meshfold_ops.cli.event_line import RETENTION_HINT, event_line
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.result_flaws import Flaws, find_flaws
 from meshfold_ops.cli.trace import show_spans
 
 if TYPE_CHECKING:
@@ -32,8 +28,6 @@ __all__ = ("cause_lines", "silent_in", "why")
 
 #: If more consecutive causes than this are of the same kind, only the first and the last are printed.
 SAME_MAX: Final = 5
-#: How far before a tainted result its gaps are looked for.
-GAP_LOOKBACK: Final = timedelta(days=31)
 
 
 @on_mesh
@@ -94,7 +88,9 @@ def why(
     in the memory of running nodes.
 
     For a result that is tainted STATE_PARTIAL, it also names the gaps in its input.
-    For the result of a window, it names the periods that were not measured.
+    For the result of a window, it names the late events, and the periods that were not measured.
+    For a pipeline with a lookup, it names the keys for which a table had no row.
+    Late events and rows are named only while that pipeline runs.
 
     --export works whether or not the event was sampled, and uses the variables `OTEL_EXPORTER_OTLP_*`.
 
@@ -130,7 +126,7 @@ def why(
             ),
             expand=expand,
         )
-    tree, gaps, outages = call.run(lambda node: _explain(node, event, offset))
+    tree, flaws = call.run(lambda node: _explain(node, event, offset))
     silent = sorted(silent_in(tree))
     exported = None
     if settings is not None and tree.known:
@@ -144,11 +140,10 @@ def why(
     else:
         link = [f"trace, if it was sampled (otherwise, use --export): {url}"] if url else []
     call.emit(
-        msgspec.to_builtins(tree) | {"trace_url": url, "exported_trace": exported, "gaps": gaps + outages},
+        msgspec.to_builtins(tree) | {"trace_url": url, "exported_trace": exported} | flaws.document(),
         lambda _: [
             *cause_lines(tree, expand=expand),
-            *(f"it is tainted STATE_PARTIAL: {gap}" for gap in gaps),
-            *(f"in its window, {outage}" for outage in outages),
+            *flaws.lines(None if expand else SAME_MAX),
             *_next_page(tree, offset),
             *_retention_hint(tree),
             *no_response_lines(silent),
@@ -158,50 +153,9 @@ def why(
     raise typer.Exit(exit_code(silent, holds=tree.known))
 
 
-async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, list[str], list[str]]:
+async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, Flaws]:
     tree = await node.diagnostics.why(event, offset=offset)
-    return tree, await _gaps(node, tree), await _outages(node, tree)
-
-
-async def _outages(node: Node, tree: Cause) -> list[str]:
-    """Describe each period in the window of a stored result that was not measured."""
-    if not tree.causes or tree.route is None or tree.time is None:
-        return []
-    try:
-        r = await stored_route(node, Address.parse(tree.route))
-    except MeshfoldError:
-        return []
-    read = partial(node.history, r, until=tree.time + 1, device=tree.device, key=tree.key)
-    try:
-        starts = [own.window_start for own in await read(since=tree.time) if own.window_start is not None]
-        gaps = (await read(since=min(starts))).gaps if starts else ()
-    except GrantDenied:
-        return []
-    except MeshfoldError as error:
-        return [f"the periods that were not measured cannot be read: {error.what}"]
-    return [str(gap) for gap in gaps if gap.reason == "not_measured"]
-
-
-async def _gaps(node: Node, tree: Cause) -> list[str]:
-    """Describe each gap that may have tainted an event."""
-    if Taint.STATE_PARTIAL not in tree.taints or tree.route is None or tree.time is None:
-        return []
-    try:
-        r = await stored_route(node, Address.parse(tree.route))
-        # A running total or a session also depends on earlier gaps.
-        for lookback in (timedelta(0), timedelta(days=1), GAP_LOOKBACK):
-            at = datetime.fromtimestamp(tree.time // 10**9, UTC)
-            past = await node.history(
-                r, since=at - lookback, until=at + timedelta(seconds=1), device=tree.device, key=tree.key
-            )
-            gaps = [gap for gap in past.gaps if gap.producer is not None and gap.reason != "not_measured"]
-            if gaps := [gap for gap in gaps if gap.reason != "tainted"] or gaps:
-                return list(map(str, gaps))
-    except MeshfoldError as error:
-        return [f"its gaps cannot be read: {error.what}"]
-    return [
-        f"its route has no gap in the {GAP_LOOKBACK.days} days before it, so see the taints of its causes"
-    ]
+    return tree, await find_flaws(node, tree)
 
 
 def _show_search(call: Invocation, lineage: FoundLineage, *, expand: bool) -> NoReturn:

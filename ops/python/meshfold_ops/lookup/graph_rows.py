@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from meshfold_core.errors import TooLarge, WiringError
@@ -14,7 +14,7 @@ from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.report import Report
 
-__all__ = ("WIRING", "wiring_rows")
+__all__ = ("WIRING", "graph_rows", "wiring_rows")
 
 #: The commands that give the operators of a graph, their connections and their counters.
 WIRING: Final = ("topology", "buffer_stats")
@@ -31,23 +31,26 @@ async def wiring_rows(
     :raises TooLarge: if there are too many pages
     :raises TransportTimeout: if they take longer than a `ListingDeadline` allows
     """
-    rows = await _rows_of(fetch, None)
+    rows = await graph_rows(fetch, None)
     for task in report.tasks:
         if task.task == "main":
             # The task has no graph, or has ended meanwhile.
             with contextlib.suppress(WiringError):
-                own = await _rows_of(fetch, f"{task.consumer}/{task.task}")
+                own = await graph_rows(fetch, f"{task.consumer}/{task.task}")
                 if any(isinstance(row, OperatorRow) and row.label == "actor" for row in own):
                     rows += own
     return rows
 
 
-async def _rows_of(
-    fetch: Callable[[GraphQueryRequest], Awaitable[QueryResponse]], task: str | None
+async def graph_rows(
+    fetch: Callable[[GraphQueryRequest], Awaitable[QueryResponse]],
+    task: str | None,
+    commands: Iterable[str] = WIRING,
 ) -> list[Row]:
+    """Return the rows of some queries for the graph of a task. It raises the errors of `wiring_rows`."""
     deadline = ListingDeadline(asyncio.get_running_loop().time, GRAPH.timeout_s)
     rows: list[Row] = []
-    for command in WIRING:
+    for command in commands:
         after: str | None = ""
         for _ in range(PAGES_MAX):
             page = await fetch(GraphQueryRequest(command, limit=PAGE_ROWS_MAX, after=after or "", task=task))
