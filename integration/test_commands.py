@@ -32,8 +32,8 @@ def commands(group: Any = None, before: tuple[str, ...] = ()) -> Iterator[tuple[
 
 
 COMMANDS = dict(commands())
-#: Commands that do not print a JSON document, but a script, a schema or a log.
-NOT_JSON = {("completion",), ("node", "schema"), ("node", "run")}
+#: Commands that do not print a JSON document, but a script, a schema, another file or a log.
+NOT_JSON = {("completion",), ("node", "schema"), ("node", "monitoring"), ("node", "run")}
 
 
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)

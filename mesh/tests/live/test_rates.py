@@ -6,7 +6,7 @@ import pytest
 
 from meshfold.core import Graph, Schema, route
 from meshfold_mesh.live.rate import FRAMES_MAX, RateMeter
-from meshfold_mesh.node.introspection.value_preview import CHARS_MAX, preview_event, preview_value
+from meshfold_mesh.protocol.value_preview import CHARS_MAX, preview_event, preview_value
 
 SECOND_NS = 1_000_000_000
 

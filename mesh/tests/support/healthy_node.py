@@ -81,7 +81,7 @@ WELL = Report(
     members=[MemberRow("edge", True, 0.2)],
     voter=VoterReport([CONTROL], has_elections=True),
     links=[LinkSummary(site="oslo", state="current")],
-    rows=Rows(bridges=[BRIDGE], queues=[QUEUE, replace(QUEUE, task="save/main")]),
+    rows=Rows(bridges=[BRIDGE], queues=[QUEUE]),
     tasks=[TaskRow("edge/line/orders", "save", "main", {"missed": 0}, {"dead_letters": 0}, "handler", False)],
 )
 

@@ -16,7 +16,7 @@ import yaml
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
-from mesh.tests.support.healthy_node import CONTROL, WELL
+from mesh.tests.support.healthy_node import CONTROL, QUEUE, WELL
 from meshfold_mesh.protocol.problem import Problem, ProblemKind, Severity
 from meshfold_mesh.protocol.report import ConsumerLag, MeshHealth, Report, VoterReport
 from meshfold_mesh.telemetry.metrics import render
@@ -35,7 +35,8 @@ def leader_with(*problems: Problem) -> Report:
     lag = ConsumerLag(
         consumer="save", task="main", kind="handler", node="edge", running=True, events=0, seconds=0
     )
-    return replace(WELL, voter=VoterReport([CONTROL], health=MeshHealth(list(problems), [lag])))
+    rows = replace(WELL.rows, queues=[QUEUE, replace(QUEUE, task="save/main")])
+    return replace(WELL, rows=rows, voter=VoterReport([CONTROL], health=MeshHealth(list(problems), [lag])))
 
 
 LABELS: dict[str, set[str]] = {}

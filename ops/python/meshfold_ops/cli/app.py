@@ -147,7 +147,7 @@ def monitoring(
 
     Import the dashboard (JSON) in Grafana, and add the alerts (YAML) to the `rule_files` of Prometheus.
 
-    Example: meshfold node monitoring dashboard > meshfold-dashboard.json
+    Example: meshfold node monitoring dashboard
     """
     from importlib.resources import files
 

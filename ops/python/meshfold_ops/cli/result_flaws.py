@@ -45,26 +45,25 @@ class Flaws:
 
     def lines(self, limit: int | None) -> Iterator[str]:
         """Yield its lines, with up to `limit` entries in each list."""
-        found = self.omissions
         yield from (f"it is tainted STATE_PARTIAL: {gap}" for gap in self.gaps)
         yield from (f"in its window, {outage}" for outage in self.outages)
-        if not found.late_events:
+        if not self.omissions.late_events:
             yield from (f"it is not tainted, but {gap}" for gap in self.late_gaps)
-        if certain := [event for event in found.late_events if event.is_certain]:
+        if certain := [event for event in self.omissions.late_events if event.is_certain]:
             yield "it lacks these late events:"
             yield from _event_lines(certain, limit)
-        if possible := [event for event in found.late_events if not event.is_certain]:
+        if possible := [event for event in self.omissions.late_events if not event.is_certain]:
             yield "input came late. It may lack these events of its window, which are in no result:"
             yield from _event_lines(possible, limit)
-        for row in found.missing_rows[:limit]:
+        for row in self.omissions.missing_rows[:limit]:
             effect = "it lacks" if all(event.is_certain for event in row.events) else "it may lack"
             effect = "these events were joined with None" if row.is_joined else f"{effect} these events"
             key = key_text(row.device, row.key)
             yield f"{row.table} had no {f'row for{key}' if key else 'matching row'}, so {effect}:"
             yield from _event_lines(row.events, limit)
-        if limit is not None and len(found.missing_rows) > limit:
-            yield f"({len(found.missing_rows) - limit} more rows were missing; --expand lists them)"
-        for reason in dict.fromkeys(found.unchecked):
+        if limit is not None and len(self.omissions.missing_rows) > limit:
+            yield f"({len(self.omissions.missing_rows) - limit} more rows were missing; --expand lists them)"
+        for reason in dict.fromkeys(self.omissions.unchecked):
             yield f"not all late events and missing rows can be named: {reason}"
 
 

@@ -21,9 +21,9 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_core.query.rows import OperatorRow
-from meshfold_mesh.node.introspection.value_preview import preview_event, preview_json
 from meshfold_mesh.protocol.consumers import CONSUMER_PRODUCER, FindProducer
 from meshfold_mesh.protocol.node_queries import GRAPH
+from meshfold_mesh.protocol.value_preview import preview_event, preview_json
 from meshfold_mesh.route_lookup.routes import stored_route
 from meshfold_ops.lookup.graph_rows import graph_rows
 from meshfold_ops.lookup.input_paths import InputPath, Key, Lookup, input_paths
@@ -114,8 +114,8 @@ async def find_omissions(
             await search.run(operator)
     except MeshfoldError as error:
         if is_expected:
-            search.found.unchecked.append(error.what)
-    return search.found
+            search.omissions.unchecked.append(error.what)
+    return search.omissions
 
 
 async def _operator_of(node: Node, result: Event[Any]) -> OperatorRow:
@@ -138,12 +138,12 @@ class _Search:
         self._parents = _Parents([result])
         self._counted = _Parents(results)
         self._reasons = reasons
-        self.found = Omissions()
+        self.omissions = Omissions()
 
     async def run(self, operator: OperatorRow) -> None:
         paths = input_paths(operator)
         if paths is None:
-            self.found.unchecked.append("its pipeline changes event times, or has other stateful stages")
+            self.omissions.unchecked.append("its pipeline changes event times, or has other stateful stages")
         for path in paths or ():
             await self._check(path)
 
@@ -153,8 +153,10 @@ class _Search:
         since_ns = result.time if result.window_start is None else result.window_start
         past = await self._node.history(route, since=since_ns, until=result.time + 1, limit=EVENTS_MAX)
         if past.cursor is not None:
-            self.found.unchecked.append(f"only the first {len(past)} events of {path.route} were compared")
-        self.found.unchecked += (str(gap) for gap in past.gaps if gap.producer is None)
+            self.omissions.unchecked.append(
+                f"only the first {len(past)} events of {path.route} were compared"
+            )
+        self.omissions.unchecked += (str(gap) for gap in past.gaps if gap.producer is None)
         events = [event for event in past if not event.provisional]
         joined = [event for event in events if self._parents.has(event)]
         absent = [] if result.window_start is None else self._absent(path, route, events)
@@ -168,11 +170,11 @@ class _Search:
                 # It may also have dropped events whose rows were stored later.
                 is_certain = False
         if not (self._parents if path.keys.knows_key else self._counted).is_complete:
-            self.found.unchecked.append("a result of its window has too many causes to record them all")
+            self.omissions.unchecked.append("a result of its window has too many causes to record them all")
         elif "late" in self._reasons:
             is_certain &= set(self._reasons) <= {"late", "tainted"}
             late = (event for event in absent if not self._parents.has_later(event))
-            self.found.late_events += (_input_event(event, is_certain=is_certain) for event in late)
+            self.omissions.late_events += (_input_event(event, is_certain=is_certain) for event in late)
 
     def _absent(self, path: InputPath, route: Route[Any], events: Iterable[Event[Any]]) -> list[Event[Any]]:
         """Return the events that are in no result, without those that are known to belong to another."""
@@ -192,7 +194,9 @@ class _Search:
         if not events:
             return set()
         if not lookup.wanted.knows_key and lookup.match != "any":
-            self.found.unchecked.append(f"its keys for {lookup.table} depend on a function or another stage")
+            self.omissions.unchecked.append(
+                f"its keys for {lookup.table} depend on a function or another stage"
+            )
             return set()
         since_ns = await self._rows(lookup)
         wanted = lookup.wanted.keys_of(route, events)
@@ -203,7 +207,7 @@ class _Search:
             rows = [(device, key), (device, None), (None, key), (None, None)]
             if all(since_ns.get(row, math.inf) > time_ns for row in rows):
                 by_key[device, key].append(_input_event(event, is_certain=is_certain))
-        self.found.missing_rows += (
+        self.omissions.missing_rows += (
             MissingRow(lookup.table, device, key, lookup.keeps_events, own)
             for (device, key), own in by_key.items()
         )

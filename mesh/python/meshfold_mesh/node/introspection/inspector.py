@@ -30,7 +30,6 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.attribution import attribute
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
-from meshfold_mesh.node.introspection.value_preview import preview_json
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
@@ -41,6 +40,7 @@ from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, Rows, RowsQuery, join_rows
+from meshfold_mesh.protocol.value_preview import preview_json
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder

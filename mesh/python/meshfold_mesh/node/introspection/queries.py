@@ -28,7 +28,6 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.grant_filter import GrantFilter
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
-from meshfold_mesh.node.introspection.value_preview import preview_event
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.gateway_outline import GATEWAY_OUTLINE, GatewayOutline, RunningGateway
@@ -66,6 +65,7 @@ from meshfold_mesh.protocol.traces import (
     Trace,
     TraceQuery,
 )
+from meshfold_mesh.protocol.value_preview import preview_event
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.telemetry import find_trace, spans_of
 from meshfold_native import find_event

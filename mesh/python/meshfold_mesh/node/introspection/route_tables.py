@@ -20,7 +20,6 @@ from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.grant_filter import GrantFilter
-from meshfold_mesh.node.introspection.value_preview import preview_event
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold_mesh.protocol.field_types import clamp
@@ -34,6 +33,7 @@ from meshfold_mesh.protocol.route_rows import (
     RowsQuery,
     join_rows,
 )
+from meshfold_mesh.protocol.value_preview import preview_event
 from meshfold_mesh.telemetry import Recorder
 from meshfold_native import EdgeInfo
 from meshfold_security import Identity

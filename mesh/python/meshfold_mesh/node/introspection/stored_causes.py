@@ -15,10 +15,10 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.lazy_log import LazyLog
-from meshfold_mesh.node.introspection.value_preview import preview_event, preview_json
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.lineage import Cause, LocatedRoute, unknown_event
 from meshfold_mesh.protocol.local_routes import LocalRoute
+from meshfold_mesh.protocol.value_preview import preview_event, preview_json
 
 if TYPE_CHECKING:
     from meshfold_mesh.log.history.lookup import StoredEvent
