@@ -28,6 +28,7 @@ from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.closed_windows import ClosedWindows
+from meshfold_mesh.consumers.pipelines.gap_recorder import GapRecorder
 from meshfold_mesh.consumers.pipelines.kept_results import KeptResults
 from meshfold_mesh.consumers.pipelines.lookback import window_ns
 from meshfold_mesh.consumers.pipelines.rebuild_gaps import RebuildGaps
@@ -52,13 +53,11 @@ from meshfold_native import (
     event_gap,
     format_level_of,
     guard_batch,
-    known_routes,
     published,
     push_progress,
     restore,
     set_intermediate,
     set_storage_time,
-    take_gaps,
 )
 
 __all__ = ("TaskGraph",)
@@ -116,13 +115,12 @@ class TaskGraph:
         self.kept = KeptResults(spec.outputs, saved, self.commands.gaps, rewind)
         head.is_replaying |= bool(self.new_inputs) or not head.has_offset
         self._filter = self._result_filter()
-        graph = Graph(
+        graph = self.graph = Graph(
             name=spec.name.consumer,
             clock=self._clock,
             producer=checkpoints.producer,
             incarnation=producer_id.incarnation if self._filter is None else self._filter.graph_incarnation,
         )
-        self.graph = graph
         self._numbered = RouteSelection(graph, self._is_numbered)
         stored = {*spec.inputs, *spec.live_inputs, *(route for route in spec.outputs if route.has_history)}
         set_intermediate(graph, [route.tag for route in (*spec.routes, *spec.outputs) if route not in stored])
@@ -182,12 +180,22 @@ class TaskGraph:
                 restore(graph, route, [], number + 1)
             self._taps = self._attach_taps()
 
+        self.recorder = GapRecorder(
+            spec=spec,
+            graph=graph,
+            task=self.task,
+            records=self.commands.gaps,
+            offset=self.offset,
+            rewind=rewind,
+            backfill=self.backfill,
+            now_ns=lambda: clock.now()[0],
+        )
         self.rebuild = RebuildGaps(
             spec=spec,
             head=head,
             graph=graph,
             task=self.task,
-            records=self.commands.gaps,
+            recorder=self.recorder,
             rewind=rewind,
             backfill=self.backfill,
             now_ns=lambda: clock.now()[0],
@@ -319,7 +327,7 @@ class TaskGraph:
     def clear(self, clearing: Clearing) -> None:
         """Have the task begin empty after the next commit. It raises the errors of `Task.clear`."""
         self.task.clear(clearing)
-        self.record_gaps()
+        self.recorder.record()
 
     def close(self) -> None:
         """End the task and its graph. It may take long if the task `has_workers`."""
@@ -357,20 +365,6 @@ class TaskGraph:
             push_progress(
                 self.graph, self._inputs.given(event.route), content, event.producer, event.route.tag
             )
-
-    def record_gaps(self) -> None:
-        """Record the gaps of the last steps for `meshfold status`."""
-        gaps = take_gaps(self.graph)
-        if not (gaps and self.spec.is_stateful):
-            return
-        replay = self.backfill or self.rewind
-        since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
-        texts = {route.tag: route.text for route in known_routes(self.graph)}
-        keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self.task.keeps_late_events()
-        for tag, producer, gap in gaps:
-            is_published = gap.until_ns is None or gap.until_ns >= since_ns
-            if is_published and not (keeps_late and gap.cause == "late"):
-                self.commands.gaps.add(tag + producer, texts.get(tag, ""), gap, self._clock.now()[0])
 
     @property
     def report_s(self) -> float:
@@ -412,7 +406,7 @@ class TaskGraph:
         outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])
         head.steady_ns = self._clock.now()[1]
         head.has_offset = offset is not None
-        self.record_gaps()
+        self.recorder.record(outputs)
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
         if self.rewind is not None:
