@@ -59,7 +59,8 @@ async def rewound_sums(mesh: SimulatedMesh, office: mf.Node) -> list[int | str]:
     return await sums(office)
 
 
-@pytest.mark.parametrize("options", [{}, {"failover": True, "partitions": 2}], ids=["local", "failover"])
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("options", [{"failover": True, "partitions": 2}, {}], ids=["failover", "local"])
 async def test_a_planned_replacement_leaves_no_mark(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
 ) -> None:
@@ -96,7 +97,8 @@ async def test_results_wait_for_a_node_that_has_stopped_within_its_offline_max(
     assert await rewound_sums(mesh, office) == [1]
 
 
-@pytest.mark.parametrize("offline_max", ["30d", None])
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("offline_max", [None, "30d"])
 async def test_a_node_that_may_have_recorded_since_its_stop_leaves_a_gap(
     simulated_mesh: SimulatedMesh, offline_max: str | None
 ) -> None:
@@ -155,7 +157,8 @@ async def test_no_gap_arises_behind_a_pipeline_or_a_link(simulated_mesh: Simulat
     assert await wait_for_sums(mesh, remote, 1, None) == [1]
 
 
-@pytest.mark.parametrize("options", [{}, {"failover": True, "partitions": 2}], ids=["local", "failover"])
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("options", [{"failover": True, "partitions": 2}, {}], ids=["failover", "local"])
 async def test_a_later_confirmation_lets_a_rewind_remove_the_marks(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
 ) -> None:

@@ -83,6 +83,8 @@ class Store:
         self.rewinds: dict[bytes, tuple[int, ...]] = {}
         #: These are repeated, so that the time of storage advances without writers.
         self.retirements: list[Entry] = []
+        #: by the tag of a route
+        self.devices: dict[bytes, str] = {}
 
     def refill(self, time_ns: int) -> None:
         """Let the inputs up to a time be stored again at that time, one producer after the other."""
@@ -92,6 +94,7 @@ class Store:
 
     def add(self, entries: list[Entry]) -> None:
         self.entries += [(self.clock.wall_ns, entry) for entry in entries]
+        self.devices |= {entry.route.addr.tag: entry.device for entry in entries if entry.device}
 
 
 def _superseded_ns(entry: Entry, rewinds: dict[bytes, tuple[int, ...]]) -> int:
@@ -392,13 +395,18 @@ class Task:
             if entry.given in self._inputs:
                 yield stored_ns, entry
 
+    def _take_progress(self, siblings: list[bytes]) -> tuple[list[bytes], list[bytes]]:
+        keeps_devices = all(stage.keeps_device for info in self._graph.operators() for stage in info.stages)
+        devices = self._store.devices if keeps_devices else None
+        return take_progress(self._graph, self._announcer, siblings, False, devices)
+
     def commit(self) -> None:
         producer = self._graph.producer
         state = len(self._store.rewinds.get(producer, ()))
         entry = Entry(self.output, self.output, None, producer, [], b"", state, self._since_ns is not None)
         siblings = [producer for producer in self._producers if producer != entry.producer]
         has_news = progress_interval(self._graph, self._announcer) is not None
-        before, after = take_progress(self._graph, self._announcer, siblings) if has_news else ([], [])
+        before, after = self._take_progress(siblings) if has_news else ([], [])
         entries = [entry._replace(report=report) for report in before]
         while (batch := self._tap.drain()) is not None:
             events = _events(self.output, batch, batch.meta, None)
