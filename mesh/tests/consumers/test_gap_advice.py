@@ -1,0 +1,167 @@
+"""The one command that `status` suggests for gaps follows from what is stored, and ends the finding."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from meshfold.testing import SimulatedMesh, simulate
+
+pytestmark = pytest.mark.slow
+
+HOUR = 3600 * 10**9
+KWH = mf.route("{site}/power/kwh", int, retention="30d")
+BILLS, CHECKED, TOTALS = (
+    mf.route(f"billing/energy/{name}", int, retention="forever") for name in ("bills", "checked", "totals")
+)
+RULES = """
+roles.site.offline_max = "30d"
+nodes = { site = ["site-*"], centre = ["centre"] }
+
+[roles.centre]
+runs = ["bills", "check", "totals"]
+reads = ["*/power/*", "billing/>"]
+publishes = ["billing/>"]
+"""
+MAY_REPLAY = RULES + "reads_since = 2020-01-01\n"
+
+
+async def hours(mesh: SimulatedMesh, numbers: Iterable[int]) -> AsyncIterator[int]:
+    """Yield each number in the middle of that hour of the simulation."""
+    start_ns = round((time.time_ns() - mesh.elapsed_s * 1e9) / HOUR) * HOUR
+    for number in numbers:
+        await mesh.skip((start_ns + number * HOUR + HOUR // 2 - time.time_ns()) / 1e9)
+        yield number
+        await mesh.advance(2)
+
+
+async def findings(mesh: SimulatedMesh) -> list[Any]:
+    await mesh.advance(20)
+    return [finding for finding in (await mesh.status()).findings if "has gaps" in finding.text]
+
+
+async def follow(mesh: SimulatedMesh, finding: Any) -> str:
+    """Run the command of a finding, and return its verb."""
+    (command,) = re.findall("`meshfold (.*?)`", finding.line)
+    await mesh.command(f"{command} --yes")
+    return str(command.split()[1])
+
+
+async def rows(mesh: SimulatedMesh, route: mf.Route[int], **selection: Any) -> list[int | str]:
+    events = sorted(await mesh.node("centre").history(route, **selection), key=lambda event: event.time)
+    return ["marked" if "STATE_PARTIAL" in own.taints else own.value for own in events if not own.provisional]
+
+
+def billing(kwh: mf.Route[int] = KWH, width: str = "1h") -> Any:
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(kwh).tumbling_window(width, aggregate=mf.sum_()).into(BILLS, name="bills")
+
+    return "centre", centre
+
+
+def test_a_late_event_of_a_shared_key_names_its_device_and_a_rewind_counts_it() -> None:
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        fleet = node.pipe(KWH).key_by(lambda _: "fleet")
+        fleet.tumbling_window("1h", aggregate=mf.sum_()).into(BILLS, name="bills")
+        node.pipe(BILLS).map(abs).into(CHECKED, name="check")
+        node.pipe(CHECKED).tumbling_window("2h", aggregate=mf.sum_()).into(TOTALS, name="totals")
+
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, *sites = await mesh.start(("centre", centre), "site-1", "site-2", "site-3")
+        first_ns = time.time_ns()
+        async for _ in hours(mesh, range(4)):
+            for site in sites:
+                await site.publish(KWH.of(site.name), 10, time=time.time_ns(), until="broker")
+        await sites[1].publish(KWH.of("site-2"), 5, time=first_ns, until="broker")
+        (finding,) = await findings(mesh)
+        assert "the consumer bills has gaps of site-2 in site-2/power/kwh" in finding.text
+        assert ["the consumer totals has gaps" in text for text in finding.consequences] == [True]
+        assert "\n  as a result, centre: the consumer totals" in (await mesh.command("status")).out
+        assert "  filled gap of site-2 in" in (await mesh.command("consumer show bills")).out
+        assert "  open gap in" in (await mesh.command("consumer show totals")).out
+        assert await follow(mesh, finding) == "rewind"
+        assert not await findings(mesh)
+        assert await rows(mesh, TOTALS) == [65]
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
+def test_an_accepted_loss_keeps_its_marks_and_stays_accepted_in_a_rewind() -> None:
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        await billing()[1](node, stop)
+        fleet = node.pipe(BILLS).key_by(lambda _: "fleet")
+        fleet.tumbling_window("1h", aggregate=mf.sum_()).into(TOTALS, name="totals")
+
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, *sites = await mesh.start(("centre", centre), "site-1", "site-2")
+        async for hour in hours(mesh, range(4)):
+            for site in sites:
+                await site.publish(KWH.of(site.name), 10, until="broker")
+            if hour == 1:
+                mesh.kill(sites.pop())
+                await mesh.advance(5)
+                await mesh.command("node retire site-2")
+        (finding,) = await findings(mesh)
+        assert "of site-2" in finding.text and "was retired" in finding.text and finding.consequences
+        assert await follow(mesh, finding) == "accept-loss"
+        assert not await findings(mesh)
+        await mesh.command("consumer rewind bills --yes")
+        await mesh.advance(30)
+        assert not await findings(mesh)
+        assert await rows(mesh, BILLS, device="site-2") == [10, "marked"]
+        assert await rows(mesh, TOTALS) == [20, "marked", 10]
+        assert (await mesh.command("consumer accept-loss bills --yes", check=False)).code == 1
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("is_late", [False, True], ids=["unread", "late"])
+def test_no_rewind_is_suggested_for_input_that_has_expired(is_late: bool) -> None:
+    kwh = KWH.with_options(retention="150m")
+
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, site = await mesh.start(billing(kwh, "2h"), "site-1")
+        first_ns = time.time_ns()
+        async for hour in hours(mesh, range(10)):
+            if hour == 1 and not is_late:
+                await mesh.stop("centre")
+            if hour == 4 and not is_late:
+                await mesh.start("centre")
+            await site.publish(kwh.of(site.name), 10, time=time.time_ns())
+            if hour == 2 and is_late:
+                await site.publish(kwh.of(site.name), 10, time=first_ns)
+                assert "consumer rewind" in (await findings(mesh))[0].fix
+        (finding,) = await findings(mesh)
+        assert await follow(mesh, finding) == "accept-loss"
+        assert not await findings(mesh)
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
+def test_a_missing_permission_is_named_until_a_rewind_has_it() -> None:
+    async def scenario(mesh: SimulatedMesh) -> None:
+        mesh.allow_failures()
+        _, site = await mesh.start(billing(width="1d"), "site-1")
+        async for hour in hours(mesh, [0, 1, 2, 24]):
+            if hour == 2:
+                await mesh.replace("centre")
+            await site.publish(KWH.of(site.name), 10)
+        await mesh.restart("centre")
+        for _ in range(2):
+            (finding,) = await findings(mesh)
+            assert "`reads_since`" in finding.fix and "expired" not in finding.line
+            assert await rows(mesh, BILLS) == ["marked"]
+            assert await follow(mesh, finding) == "rewind"
+        await mesh.apply(MAY_REPLAY)
+        await follow(mesh, (await findings(mesh))[0])
+        assert not await findings(mesh)
+        assert await rows(mesh, BILLS) == [30]
+
+    simulate(scenario, rules=RULES, grace="30d")
