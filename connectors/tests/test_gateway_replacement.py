@@ -273,7 +273,7 @@ async def test_files_in_the_wrong_order_are_reported(simulated_mesh: SimulatedMe
     await store.measure(range(3))
     await simulated_mesh.advance("15s")
     (warning,) = (await simulated_mesh.status()).warnings
-    assert "has gaps in store/cold/raw" in warning and "--since" in warning
+    assert "has gaps" in warning and " in store/cold/raw" in warning and "--since" in warning
 
 
 @pytest.mark.soak_variants

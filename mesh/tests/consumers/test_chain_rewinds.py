@@ -364,7 +364,7 @@ async def test_a_redriven_event_behind_a_final_result_names_the_command_that_cor
     assert "meshfold consumer rewind minutes" in (await mesh.command("consumer redrive minutes")).out
     await mesh.advance(8)
     warning = (await mesh.command("status", check=False)).out
-    assert "events dropped as late" in warning
+    assert "events were dropped as late" in warning
     assert "meshfold consumer rewind" in warning
     hours = await chain.panel.history(HOURS)
     assert [event.value for event in hours if not event.provisional] == [9, 10, 3]

@@ -158,7 +158,7 @@ async def test_rule_1_events_that_expire_before_they_are_read_are_counted_as_mis
     await job.has_done(4)
     assert await job.listed() == IDLE | {"missed": 2}
     assert await job.audited() == {"delivered": 1, "expired": 2}
-    assert "expired or were lost before job" in str((await mesh.status()).warnings)
+    assert "job has gaps: events expired, were lost" in str((await mesh.status()).warnings)
 
 
 @each_of(KINDS)

@@ -225,7 +225,7 @@ async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_
     await plant.store([2])
     await mesh.advance(3)
     (warning,) = (await mesh.status()).warnings
-    assert "dropped as late, after their results were final (1 in total)" in warning
+    assert "dropped as late, after their results were final" in warning
     await mesh.restart("w1")
     await mesh.advance(5)
     assert (await mesh.status()).warnings == [warning]

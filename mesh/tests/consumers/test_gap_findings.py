@@ -50,8 +50,7 @@ async def test_late_events_are_reported_until_they_are_accepted_or_have_expired(
     await plant.mesh.skip("31h")
     await plant.mesh.command(f"route accept-loss {KEPT.text} --yes")
     (warning,) = await findings(plant)
-    assert f"drops has gaps in {NUMBERS.text} from 1970-01-01T00:00:10Z" in warning
-    assert "(6 in total)" in warning
+    assert f"drops has gaps of source in {NUMBERS.text} from 1970-01-01T00:00:10Z" in warning
     await plant.mesh.command(f"route accept-loss {NUMBERS.text} --yes")
     await plant.deploy(declare)
     assert not await findings(plant)
@@ -78,7 +77,10 @@ async def test_a_dead_letter_taints_its_own_result_behind_a_route(
     await plant.workers(declare)
     for key, value in (("a", 1), ("a", 500), ("b", 2)):
         await plant.source.publish(NUMBERS, value, key=key)
-    assert ["dead letters" in line for line in await findings(plant)] == [True]
+    await plant.mesh.advance(5)
+    (finding,) = (await plant.mesh.status()).findings
+    assert "check has dead letters" in finding.text
+    assert ["sums has gaps" in text for text in finding.consequences] == [True]
     limit = 1000
     await plant.mesh.command("consumer redrive check" if is_redriven else "consumer discard check --yes")
     await plant.mesh.skip("70m")

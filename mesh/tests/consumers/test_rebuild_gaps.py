@@ -54,8 +54,10 @@ async def test_a_scan_without_its_expired_input_is_reported_and_passed_on(
     await plant.mesh.command("consumer rewind sums --yes")
     await plant.mesh.advance(10)
     await publish(plant, 2)
-    warnings = await findings(plant)
-    assert sorted(line.split(" has gaps")[0].split()[-1] for line in warnings) == ["roll-up", "sums"]
+    await plant.mesh.advance(5)
+    (finding,) = (await plant.mesh.status()).findings
+    warnings = [finding.text, *finding.consequences]
+    assert [line.split(" has gaps")[0].split()[-1] for line in warnings] == ["sums", "roll-up"]
     assert all("rebuilt without some of its input" in line for line in warnings)
     for route in (RESULTS, ROLL_UP):
         taints = await tainted(plant, route)

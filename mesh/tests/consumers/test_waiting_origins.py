@@ -140,10 +140,14 @@ async def test_many_origins_that_may_be_offline_do_not_hide_a_stuck_one(
     assert "truck-2" in warning and "truck-1" not in warning
 
 
-def test_a_warning_names_a_few_origins_and_escapes_their_keys() -> None:
-    origins = [WaitingOrigin("gateway", "gateway/mqtt/tags", f"tag\n{n}", SINCE_MS_MAX) for n in range(16)]
-    text = waiting_problem("office", "total", origins).text
-    assert text.count("the key 'tag\\n") == 5 and text.endswith("9000-01-01 00:00 UTC and others")
+def test_a_warning_names_its_first_origin_as_the_user_does_and_a_few_other_producers() -> None:
+    origins = [
+        WaitingOrigin(f"site-{n}", "a/mqtt/tags", "\x1fpump\x1ftag\n", SINCE_MS_MAX) for n in range(16)
+    ]
+    problem = waiting_problem("office", "total", origins)
+    assert "waiting for the key 'tag\\n' of the device pump of site-0 on a/mqtt/tags" in problem.text
+    assert problem.text.endswith("UTC, and for site-1, site-2, site-3, site-4 and others")
+    assert problem.fix.endswith("`meshfold node retire site-0`")
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from meshfold.core.errors import FrameRejected
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.findings import backlog_problems, findings
 from meshfold_mesh.protocol.flow_totals import FlowTotals, readings_of, totals_of
-from meshfold_mesh.protocol.gaps import TaskGaps
+from meshfold_mesh.protocol.gaps import GapRow, TaskGaps
 from meshfold_mesh.protocol.leaders import groups_of
 from meshfold_mesh.protocol.problem import (
     FAILED,
@@ -34,6 +34,8 @@ from meshfold_mesh.protocol.report import (
 )
 from meshfold_mesh.protocol.route_rows import Rows
 
+LOST = TaskGaps([GapRow("lost", "open")])
+
 
 def lines(*reports: Report, voters: tuple[str, ...] = ("hub",)) -> list[str]:
     return [problem.line for problem in findings({report.name: report for report in reports}, (), voters)]
@@ -55,7 +57,7 @@ def test_a_mesh_that_is_well_has_no_problem() -> None:
         (well("edge", spans={"dropped": 1}), ProblemKind.SPANS, "warning"),
         (well("edge", totals=FlowTotals(unexplained=1)), ProblemKind.UNEXPLAINED, "warning"),
         (
-            well("edge", tasks=[TaskRow("j", "sums", "main", {"missed": 2}, {}, gaps=TaskGaps(["lost"]))]),
+            well("edge", tasks=[TaskRow("j", "sums", "main", {"missed": 2}, {}, gaps=LOST)]),
             ProblemKind.TASKS,
             "warning",
         ),

@@ -145,17 +145,15 @@ class GapRecords(msgspec.Struct, array_like=True):
             if self.records[name].state == "filled":
                 del self.records[name]
 
-    def add_denied(self, counters: Mapping[str, int], routes: Callable[[], list[str]], now_ns: int) -> None:
-        """Attribute the events that the task has missed to a permission, if its node was refused their keys.
+    def add_denied(self, routes: Iterable[str], missed: int, now_ns: int) -> None:
+        """Record that the node may not decrypt some stored events.
 
-        :param routes: returns the inputs for which it was
+        :param missed: how many of them were counted as missed
         """
-        missed = self.missed(counters)
-        if missed or any(own.cause == "rebuild" for own in self._in_state("open")):
-            for route in routes():
-                self.accepted_missed += self.missed(counters)
-                record = _Record(DENIED, route, "", 0, END_OF_TIME_NS, now_ns, "filled", END_OF_TIME_NS)
-                self.records.setdefault(f"{DENIED} {route}".encode(), record)
+        self.accepted_missed += missed
+        for route in routes:
+            record = _Record(DENIED, route, "", 0, END_OF_TIME_NS, now_ns, "filled", END_OF_TIME_NS)
+            self.records.setdefault(f"{DENIED} {route}".encode(), record)
 
     def include(self, others: Iterable[GapRecords]) -> None:
         """Take over the records of the tasks whose keys this one may get."""

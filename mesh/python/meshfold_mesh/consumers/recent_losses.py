@@ -24,7 +24,7 @@ def record_losses(task: TaskName, counters: Counter[str], saved: Mapping[str, in
     for name, time_name in LOSS_TIMES.items():
         if counters[name] > saved.get(name, 0):
             if name == "missed" and name not in recent_losses(counters, now_ms):
-                _log.warning("events expired or were lost before %s had read them", task.text)
+                _log.warning("%s has missed stored events; `meshfold status` says why", task.text)
             counters[time_name] = max(0, now_ms // 1000)
 
 

@@ -12,7 +12,6 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from functools import partial
 from typing import Any, NamedTuple, Self
 
 import msgspec
@@ -27,7 +26,6 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.fair_scheduler import FairScheduler
-from meshfold_mesh.consumers.gap_records import GapRecords
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
@@ -81,13 +79,6 @@ class RunContext(NamedTuple):
     counters_of: Callable[[str], Mapping[str, int]]
     #: None if the consumer has no partitions
     partitions: LocalPartitions | None
-
-    def record_denied(
-        self, records: GapRecords, counters: Mapping[str, int], inputs: Sequence[Route[Any]]
-    ) -> None:
-        """Attribute the events that a task has missed to a permission, if this node lacks it."""
-        refused = partial(self.log.earlier_keys.refused, inputs)
-        records.add_denied(counters, refused, self.me.clock.now_ms() * 10**6)
 
     def totals(self, task: str) -> ConsumerTotals:
         """Return the part of a task in the counts of its consumer."""

@@ -196,6 +196,7 @@ class HandlerRunner(TaskRunner):
             checkpoints,
             self._offset_to_save,
             lambda: self._outputs.take(is_calling=self._calls.is_calling),
+            lambda: self._inputs.unseen()["epoch_unknown"],
         )
         self.counters = self._state.counters
         self.totals = context.totals(definition.name.task)

@@ -25,6 +25,7 @@ from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
+from meshfold_mesh.consumers.denied_input import DeniedInput
 from meshfold_mesh.consumers.handlers.crash_loop_detector import CrashHistory
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
@@ -103,6 +104,7 @@ class HandlerState:
 
     :param offset: returns the current offset, or None until the first event is found
     :param outputs: returns the addresses on which the function may have published since the previous call
+    :param unreadable: see `DeniedInput`
     :raises WiringError: if the checkpoint belongs to a pipeline or a queue
     :raises StoreDamaged: if the checkpoint is invalid
     """
@@ -115,11 +117,12 @@ class HandlerState:
         checkpoints: Checkpoints,
         offset: Callable[[], ReaderOffset | None],
         outputs: Callable[[], set[str]],
+        unreadable: Callable[[], int],
     ) -> None:
         saved = checkpoints.state.joined()
         self._context = context
         self._name = name
-        self._route = route
+        self._denied = DeniedInput(context, [route], unreadable)
         self._checkpoints = checkpoints
         self._offset = offset
         self._outputs = outputs
@@ -243,7 +246,7 @@ class HandlerState:
         offset = self._offset()
         self.counters["missed"] = 0 if offset is None else offset.missed
         record_losses(self._name, self.counters, self.head.counters, self._context.me.clock.now_ms())
-        self._context.record_denied(self.commands.gaps, self.counters, [self._route])
+        self._denied.record(self.commands.gaps, self.counters)
         self.counters[SHARED_LETTERS] = self.dead.shared_events
         self.head.counters = dict(+self.counters)
         return {

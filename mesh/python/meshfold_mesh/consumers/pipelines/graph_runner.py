@@ -22,6 +22,7 @@ from meshfold_mesh.consumers.checkpoints.commit_interval import CommitInterval
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
+from meshfold_mesh.consumers.denied_input import DeniedInput
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns
@@ -97,6 +98,7 @@ class GraphRunner(TaskRunner):
         self._committed_bytes = 0
         self._committed_events = 0
         self._size_limit = WindowSizeLimit(graph, checkpoints, inputs.keeps_windows)
+        self._denied = DeniedInput(context, graph.spec.inputs, lambda: inputs.reader.unreadable)
         self._rewinder = Rewinder(context, graph, inputs, steps)
         self._rewinder.rebuild_lost_state()
         inputs.superseded.on_skipped = lambda state: self.request_report(state)
@@ -568,7 +570,7 @@ class GraphRunner(TaskRunner):
 
     def _capture(self, offset: ReaderOffset | None) -> tuple[SavedParts, list[OutputBatch]]:
         checkpoints = self.checkpoints
-        self._context.record_denied(self.commands.gaps, self.state.counters, self.spec.inputs)
+        self._denied.record(self.commands.gaps, self.state.counters)
         parts, outputs = self.state.capture(offset, whole=checkpoints.wants_snapshot())
         if checkpoints.wants_snapshot(parts):
             parts, more = self.state.capture(offset, whole=True)

@@ -75,8 +75,8 @@ class EarlierKeys:
         return answer.result
 
     def refused(self, routes: Sequence[Route[Any]]) -> list[str]:
-        """Return those of some routes that have events from before the present permission of this node."""
-        refusals = self._refusals.items() if list(self._me.grants) == self._grants else ()
+        """Return those of some routes for which keys from before this node's permission were refused."""
+        refusals = self._refusals.items()
         addresses = {Address.parse(query.route) for query, why in refusals if why == "before_permission"}
         return [route.text for route in routes if any(map(route.addr.covers, addresses))]
 
