@@ -94,6 +94,10 @@ class ResultRepeats:
         self._partial_ns[output] = min(END_OF_TIME_NS - 1, max(time_ns, self._partial_ns.get(output, 0)))
 
     def _taint_first_windows(self, address: str) -> None:
+        route = self._inputs.get(address)
+        if route is not None and not route.local and route.addr.owner != self._context.me.name:
+            # The input was not on the earlier disk, and its reader finds what is missing.
+            return
         for output, window_ns in self._windows_ns.items():
             if window_ns and address in self._upstream[output]:
                 self._taint_until(output, self._first_ns[address] - 1 + window_ns)
