@@ -17,9 +17,10 @@ from meshfold.security import Capability
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.console.listener import listen_on
 from meshfold_ops.console.server import serve
+from tools.sample_depots import LATE, UNKNOWN, fares, running_depots
 from tools.sample_plant import EARLIER_PARTS, Plant, celsius, parts, running_plant
 from tools.sample_shop import running_shop
-from tools.screenshots import CHROMIUM, WAIT_MS, chromium, polled_fleet, show_fleet, visit
+from tools.screenshots import CHROMIUM, WAIT_MS, chromium, polled_fleet, show_fleet, simulated, visit
 
 pytestmark = [
     pytest.mark.slow,
@@ -30,13 +31,13 @@ FAINT_TEXTS = Path(__file__).with_name("console_contrast.js").read_text()
 SHOWS = {
     "map": "leads line-7",
     "routes": "plaintext",
-    "route": "size.width_mm",
+    "live": "size.width_mm",
     "history": "stored events",
     "sites": "weather/roof/rain",
     "rules": "in force",
     "problems": "no paper",
     "why": celsius.text,
-    "networks": "3 queued",
+    "consumers": "3 queued",
     "access": "panel may not OWN",
     "health": "gateway-2",
 }
@@ -129,16 +130,63 @@ async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page:
     await expect(page.locator("main")).to_contain_text("revoked")
 
 
-async def test_the_health_page_lists_a_queue_with_its_jobs(page: Page, plant: Plant) -> None:
+async def test_the_page_of_a_queue_shows_its_jobs(page: Page, plant: Plant) -> None:
     jobs = route("packer", "in", "boxes", schema=Schema.int(), retention="7d")
     plant.mesh.grant("packer", Capability(Action.OWN, "state.internal.consumers.packing.>"))
     async with plant.mesh.node("packer") as packer:
         packer.bridge.share(jobs)
         packer.bridge.graph.publish_many(jobs, [1, 2, 3])
         packer.queue("packing", jobs, lease=30.0)
-        await visit(page, f"{page.url.partition('#')[0]}#/health/")
-        cells = page.locator("table", has_text="Dead letters").locator("td")
-        await expect(cells).to_have_text(["packing queue", "queue", "packer", "3", "0", "3", "0", "0"])
+        await page.get_by_role("link", name="Consumers", exact=True).click()
+        await page.get_by_role("link", name="packing").click()
+        await expect(page.locator(".box.queue .value")).to_have_text(["3", "0", "3 jobs"])
+
+
+async def test_the_map_leads_to_the_stages_gaps_and_results_of_a_pipeline(page: Page, plant: Plant) -> None:
+    async with running_depots(plant.mesh):
+        centre = page.locator(
+            ".box", has_text=re.compile(rf"centre.*late {LATE}.*dead letters {UNKNOWN}", re.DOTALL)
+        )
+        await expect(page.locator(".metrics div", has_text="late").locator("dd.warn")).to_be_visible()
+        await centre.click()
+        await page.get_by_role("link", name="fares", exact=True).click()
+        await expect(page.locator(".box.stage .title")).to_have_text(["key_by", "window"])
+        await expect(page.locator(".box.warn")).to_contain_text(
+            re.compile(rf"in \d+\nout \d+\nlate {LATE}\nstate 3 keys")
+        )
+        await expect(page.locator(".metrics div", has_text="Watermark")).to_contain_text(":")
+        await expect(page.get_by_role("row", name="dropped as late")).to_contain_text("filled")
+        await expect(page.get_by_role("row", name="became dead letters")).to_contain_text("depot-east")
+        letters = page.locator("section", has_text=f"{UNKNOWN} dead letters")
+        await letters.locator("summary").first.click()
+        await expect(letters.locator("pre")).to_contain_text("264")
+        for width, theme in ((375, "dark"), (1280, "light")):
+            await page.set_viewport_size({"width": width, "height": 800})
+            await page.emulate_media(color_scheme=theme)
+            assert await page.evaluate("document.documentElement.scrollWidth") <= width
+            assert await page.evaluate(FAINT_TEXTS) == []
+
+        await page.locator(".box.route", has_text=fares.text).click()
+        await expect(page.locator("th").first).to_have_text("Window start")
+        await expect(page.locator(".chart .mark")).to_have_count(2)
+        await expect(page.locator("td .name.provisional").first).to_have_css("font-style", "italic")
+        assert await page.evaluate(FAINT_TEXTS) == []
+        await page.get_by_role("link", name="Problems").click()
+        await expect(page.locator(".consequences").first).to_contain_text("As a result")
+
+
+async def test_a_pipeline_says_whom_it_waits_for_and_how_far_its_rewind_is(page: Page) -> None:
+    documents = (await simulated("sample_depots")).splitlines(keepends=True)
+    base = page.url.partition("#")[0]
+    await page.route("**/api/feeds/consumer?*", lambda request: request.fulfill(body=documents[0]))
+    await visit(page, f"{base}#/consumer/fares/centre")
+    await expect(page.locator("section:has(h2:text('Waiting for')) td").first).to_have_text("depot-west")
+    assert await page.get_by_label("Progress of the rewind").count() == 0
+    del documents[0]
+    await page.reload()
+    await expect(page.get_by_label("Progress of the rewind")).to_have_attribute(
+        "value", re.compile(r"^0\.\d")
+    )
 
 
 async def test_a_route_shows_the_queue_and_the_losses_of_a_slow_stream(page: Page, plant: Plant) -> None:
@@ -196,7 +244,7 @@ async def test_a_traceback_is_text_and_a_dead_letter_is_redriven_with_a_click(
 
 
 async def test_records_are_a_table_and_lead_to_their_history(page: Page) -> None:
-    await visit(page, f"{page.url.partition('#')[0]}#/route/{parts.text}")
+    await visit(page, f"{page.url.partition('#')[0]}#/live/{parts.text}")
     columns = ["Time", "serial", "force_kn", "size.width_mm", "size.height_mm", "good", "Causes"]
     await expect(page.locator("table", has_text="serial").locator("th")).to_have_text(columns)
     await page.get_by_label("Field").select_option("size.width_mm")
@@ -249,11 +297,11 @@ async def test_a_leader_steps_down(page: Page, plant: Plant) -> None:
     await lease.ended()
 
 
-async def test_networks_show_templates_threads_and_a_stopped_actor(page: Page, plant: Plant) -> None:
-    await visit(page, (await plant.pages())["networks"])
+async def test_a_network_shows_templates_threads_and_a_stopped_actor(page: Page, plant: Plant) -> None:
+    await visit(page, (await plant.pages())["consumers"])
     await expect(page.locator(".box .title")).to_have_count(5)
-    await expect(page.locator(".box.bad")).to_contain_text("label: stopped · 1 failed")
-    await expect(page.get_by_label("quality/good to quality/label")).to_have_text("2 queued")
+    await expect(page.locator(".box.bad")).to_contain_text("label: actor · stopped\nin 2\nout 0\nfailed 1")
+    await expect(page.get_by_label("good to label")).to_have_text("2 queued")
 
 
 async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_metrics(

@@ -51,21 +51,27 @@ async def test_the_map_leads_from_a_role_to_the_values_of_a_gateway(sites: Sites
     role = page.locator(".box.good", has_text="4 nodes · 1 offline")
     await expect(role).to_contain_text(re.compile(r"3 on revision 2.*1 on revision 1", re.DOTALL))
     await page.locator(".fleet summary").click()
-    await expect(page.locator(".tile.plain")).to_contain_text(re.compile(r"site-3\s*offline · revision 1"))
+    await expect(page.locator(".tile.plain")).to_contain_text(
+        re.compile(r"site-3\s*offline · revision 1\s*last seen ")
+    )
     assert await page.evaluate(FAINT_TEXTS) == []
 
     await page.locator(".tile", has_text="site-1").click()
     await expect(page.locator(".facts")).to_contain_text("revision 2")
-    await expect(page.locator(".box .title")).to_have_text(["press", "tags", "means", "mean", "panel"])
+    await expect(page.locator(".box .title")).to_have_text(["mean", "tags", "means", "press", "panel"])
     await expect(page.locator(".line")).to_have_count(4)
-    await expect(page.locator(".box.good")).to_have_count(3)
+    await expect(page.locator(".box:is(.good, .warn)")).to_have_count(3)
     await expect(page.locator(".box.route .value").nth(1)).to_have_text(re.compile(r"^[89]\d\d"))
+
+    await page.get_by_role("link", name="line", exact=True).click()
+    await expect(page.locator("h1")).to_have_text("line")
+    await expect(page.locator(".box .title")).to_have_text(["mean", "tags", "means", "press", "panel"])
 
     await page.locator(".box.route", has_text="stored only on this node").click()
     await expect(page.get_by_role("row", name="vibration")).to_be_visible()
     assert await page.get_by_role("alert").count() == 0
     for route, shown in (("site-1", "Waits"), ("{site}", "Device")):
-        await visit(page, f"{base}#/route/{route}/line/means")
+        await visit(page, f"{base}#/live/{route}/line/means")
         await expect(page.locator("main")).to_contain_text(shown)
         await expect(page.locator("section", has_text="Readers")).to_contain_text("office")
         assert await page.get_by_role("alert").count() == 0

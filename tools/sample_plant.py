@@ -92,8 +92,8 @@ class Plant:
         with self.nodes["panel"].bridge.graph.stream(alarm) as alarms:
             event = await anext(alarms)
         base = self.links[0].partition("login/")[0]
-        subjects = {"why": event.id, "route": parts.text, "history": parts.text, "networks": "archive"}
-        views = ("why", "route", "history", "routes", "networks", "sites", "rules", "access", "health", "map")
+        subjects = {"why": event.id, "live": parts.text, "history": parts.text, "consumers": "archive"}
+        views = ("why", "live", "history", "routes", "consumers", "sites", "rules", "access", "health", "map")
         return {view: f"{base}{view}/{subjects.get(view, '')}" for view in views}
 
 

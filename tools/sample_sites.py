@@ -30,8 +30,9 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of, cancel_and_wait, first_of
 from meshfold_core.errors import WiringError
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_ops.console.consumer_feed import consumers_feed
 from meshfold_ops.console.listener import listen_on
-from meshfold_ops.console.network_feed import network_feed
+from meshfold_ops.console.node_feed import node_feed
 from meshfold_ops.console.poller import MeshPoller
 from meshfold_ops.console.schedule import next_step
 from meshfold_ops.console.server import serve
@@ -172,7 +173,7 @@ async def running_sites(folder: Path, count: int) -> AsyncGenerator[Sites]:
 
 
 async def poll_sites(mesh: SimulatedMesh, folder: Path, count: int) -> list[object]:
-    """Return documents of the feeds `mesh` and `graph`.
+    """Return documents of the feeds `mesh`, `node` and `consumers`.
 
     Two sites have missed the second revision, and the allow list of another one does not permit it.
     """
@@ -190,14 +191,19 @@ async def poll_sites(mesh: SimulatedMesh, folder: Path, count: int) -> list[obje
     documents: list[object] = []
 
     async def console(node: mf.Node, stop: asyncio.Event) -> None:
-        async with Scope("poller") as scope, contextlib.aclosing(network_feed(node, "site-1")) as gateway:
+        async with (
+            Scope("poller") as scope,
+            contextlib.aclosing(node_feed(node, "site-1")) as gateway,
+            contextlib.aclosing(consumers_feed(node, "site-1")) as consumers,
+        ):
             poller = MeshPoller(node, scope)
             end_s = time.monotonic() + WATCH_S
             while time.monotonic() < end_s:
                 poller.watch(["map", means.text])
                 poller.step()
                 await next_step()
-            documents.extend((poller.parts | {"now": time.monotonic()}, await anext(gateway)))
+            parts = poller.parts | {"now": time.monotonic()}
+            documents.extend((parts, await anext(gateway), await anext(consumers)))
 
     reading = [asyncio.create_task(read_press(app)) for app in apps.values()]
     await mesh.start(console)

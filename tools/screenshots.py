@@ -16,6 +16,7 @@ from pathlib import Path
 from playwright.async_api import Browser, Page, async_playwright
 
 from tools.network_lock import network_lock
+from tools.sample_depots import fares, running_depots
 from tools.sample_plant import running_plant
 from tools.sample_shop import running_shop
 
@@ -83,14 +84,25 @@ async def show_fleet(page: Page, url: str, fleet: bytes) -> None:
 
 async def take_sites(page: Page, base: str, images: Path, lines: bytes) -> None:
     """Write the pictures of what `sample_sites.py` has printed."""
-    mesh, gateway = lines.splitlines(keepends=True)
-    await page.route("**/api/feeds/graph?*", lambda request: request.fulfill(body=gateway))
+    mesh, gateway, consumers = lines.splitlines(keepends=True)
+    await page.route("**/api/feeds/node?*", lambda request: request.fulfill(body=gateway))
+    await page.route("**/api/feeds/consumers?*", lambda request: request.fulfill(body=consumers))
     await show_fleet(page, f"{base}#/map", mesh)
     await page.locator(".fleet summary").click()
     await page.locator(".tile").first.wait_for()
     await page.screenshot(path=images / "console-roles.png", full_page=True)
-    await visit(page, f"{base}#/networks/site-1")
+    await visit(page, f"{base}#/consumers/site-1")
     await page.screenshot(path=images / "console-gateway.png", full_page=True)
+
+
+async def take_incident(page: Page, base: str, images: Path) -> None:
+    """Write the pictures of `sample_depots.py`."""
+    await visit(page, f"{base}#/consumer/fares/centre")
+    await page.locator("section", has_text="Waiting for").get_by_role("row", name="depot-west").wait_for()
+    await asyncio.sleep(SETTLE_S)
+    await page.screenshot(path=images / "console-consumer.png", full_page=True)
+    await visit(page, f"{base}#/route/{fares.text}")
+    await page.screenshot(path=images / "console-results.png", full_page=True)
 
 
 async def take(images: Path, state: Path) -> None:
@@ -99,13 +111,14 @@ async def take(images: Path, state: Path) -> None:
     sites = await simulated("sample_sites", SITES)
     async with chromium() as browser, running_plant(state) as plant:
         page = await browser.new_page(viewport={"width": 1280, "height": 600}, device_scale_factor=1.5)
+        page.set_default_timeout(WAIT_MS)
         page.on("console", lambda message: report(message.text))
         page.on("pageerror", report)
         await visit(page, plant.links[-1])
         for view, url in (await plant.pages()).items():
-            await page.emulate_media(color_scheme="dark" if view in ("map", "route") else "light")
+            await page.emulate_media(color_scheme="dark" if view in ("map", "live") else "light")
             await visit(page, url)
-            await asyncio.sleep(CHART_S if view == "route" else SETTLE_S)
+            await asyncio.sleep(CHART_S if view == "live" else SETTLE_S)
             await page.screenshot(path=images / f"console-{view}.png", full_page=view != "access")
         base = page.url.partition("#")[0]
         await page.emulate_media(color_scheme="light")
@@ -117,6 +130,8 @@ async def take(images: Path, state: Path) -> None:
             await asyncio.sleep(SETTLE_S)
             await hide_folder(page)
             await page.screenshot(path=images / "console-problems.png", full_page=True)
+        async with running_depots(plant.mesh):
+            await take_incident(page, base, images)
         await show_fleet(page, f"{base}#/map", fleet)
         await page.screenshot(path=images / "console-fleet.png", full_page=True)
         await take_sites(page, base, images, sites)

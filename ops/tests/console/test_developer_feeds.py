@@ -61,7 +61,7 @@ def test_the_row_of_a_result_has_the_bounds_of_its_window() -> None:
 def test_a_long_name_is_not_repeated_for_each_number_below_it() -> None:
     with Graph() as graph:
         value = {"x" * 8000: dict.fromkeys("abcdefghijklmnopqrstuvwx", 1)}
-        _, _, numbers, _ = point_of(graph.publish(mf.route("a/b/c", dict[str, dict[str, int]]), value))
+        _, _, numbers, *_ = point_of(graph.publish(mf.route("a/b/c", dict[str, dict[str, int]]), value))
     assert len(numbers) == 24 and sum(map(len, numbers)) < 10_000
 
 
@@ -91,7 +91,7 @@ async def test_a_history_has_the_newest_rows_and_the_extremes_of_its_time(mesh: 
                 assert list(await history(bool)) == ["error"]
     assert (past["events"], past["gaps"]) == (400, [])
     assert [int(row["cells"][0][1]) for row in past["rows"]] == list(range(499, 499 - ROWS_MAX, -1))
-    numbers = [fields["value"] for _, _, fields, _ in past["points"]]
+    numbers = [fields["value"] for _, _, fields, *_ in past["points"]]
     assert (min(numbers), max(numbers)) == (100, 9999)
 
 
@@ -105,14 +105,16 @@ def test_an_envelope_is_bounded_and_loses_no_spike(keys: int) -> None:
                 str(number % keys),
                 {"bar": 50 if number == 12_345 else number % 7},
                 f"e{number}",
+                "tainted" if number == 7003 else "",
             )
         )
     points = envelope.points()
     assert SPANS_MAX / 2 < len(points) <= 2 * SPANS_MAX * keys and points == sorted(
         points, key=lambda point: point[0]
     )
+    assert [event for *_, event, mark in points if mark] == ["e7003"]
     assert {key for _, key, *_ in points} == ({"0", "1"} if keys == 2 else {ALL_KEYS})
-    assert [(time_ms, event) for time_ms, _, fields, event in points if fields["bar"] == 50] == [
+    assert [(time_ms, event) for time_ms, _, fields, event, _ in points if fields["bar"] == 50] == [
         (12_345_000, "e12345")
     ]
 

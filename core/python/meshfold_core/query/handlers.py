@@ -191,7 +191,16 @@ def _operator_row(info: Any) -> say.OperatorRow:
         id=info.id,
         name=info.name,
         label=info.label,
-        stages=[{"kind": s.kind, "with": s.config, "gauges": s.gauges} for s in info.stages],
+        stages=[
+            {
+                "kind": stage.kind,
+                "with": stage.config,
+                "gauges": stage.gauges,
+                "inputs": [entry.route.text for entry in info.inputs if entry.stage == place],
+                "outputs": [side.route.text for side in info.sides if side.stage == place],
+            }
+            for place, stage in enumerate(info.stages)
+        ],
         inputs=[entry.route.text for entry in info.inputs],
         sink=info.sink.text if info.sink is not None else None,
         emitted=info.emitted,

@@ -74,6 +74,9 @@ class RecordedMember(Record, frozen=True):
     rejected: str = ""
     #: the roles that the rules give it now. Only the list of members has them, and only for administrators
     assigned_roles: list[str] = []
+    #: when it was last online, unless it is alive. If that was before the responding voter started, it is
+    #: the time in the control log, which can be up to a day earlier
+    last_seen_ms: int | None = None
 
 
 class RecordedMembers(Record, frozen=True):

@@ -19,38 +19,42 @@ from meshfold_ops.console.poller import MeshPoller
 from meshfold_ops.console.subjects import parse_subject
 from meshfold_ops.lookup.consumers import change_letters, find_consumer, listed_tasks, show_task
 
-__all__ = ("dead_letter_feed", "dead_letters_feed", "redrive")
+__all__ = ("TaskDeadLetters", "TaskRef", "dead_letter_feed", "dead_letters_feed", "redrive")
 
 PERIOD_S: Final = 2.0
 #: The maximum number of tasks to query in one period.
 HOLDERS_MAX: Final = 16
 
 
-class _TaskRef(Record, frozen=True):
+class TaskRef(Record, frozen=True):
     """A task of a consumer."""
 
     kind: ConsumerKind
     node: str
     name: str
+    #: empty for all its tasks
     task: str
     failover: bool
     #: its first input
     route: str
 
     @classmethod
-    def of(cls, task: ListedTask) -> _TaskRef:
+    def of(cls, task: ListedTask, *, whole: bool = False) -> TaskRef:
+        """Return the reference to a task or, with `whole`, to all tasks of its consumer."""
         route = next((Address.parse(read.route).short for read in task.progress.inputs), "")
-        return cls(task.kind, task.node, task.name, task.task, task.failover, route)
+        return cls(task.kind, task.node, task.name, "" if whole else task.task, task.failover, route)
 
 
 class _Choice(Record, frozen=True):
-    holder: _TaskRef
+    holder: TaskRef
     #: None for all
     event: str | None
 
 
-class _TaskDeadLetters(Record, frozen=True):
-    holder: _TaskRef
+class TaskDeadLetters(Record, frozen=True):
+    """The number of dead letters, and the newest ones or why they cannot be shown."""
+
+    holder: TaskRef
     dead: int
     #: the newest first
     letters: list[DeadLetterRow]
@@ -58,7 +62,7 @@ class _TaskDeadLetters(Record, frozen=True):
 
 
 class _Listing(Record, frozen=True):
-    holders: list[_TaskDeadLetters]
+    holders: list[TaskDeadLetters]
     #: the number of additional tasks that have dead letters
     more: int
 
@@ -73,14 +77,14 @@ async def dead_letters_feed(node: Node, poller: MeshPoller) -> AsyncGenerator[_L
     Raises the same errors as `NodeAdmin.query`.
     """
     #: Denied queries are not retried, because that would only fill the audit log of the node.
-    denials: dict[_TaskRef, str] = {}
+    denials: dict[TaskRef, str] = {}
 
-    async def fetch(task: ListedTask, dead: int) -> _TaskDeadLetters:
-        holder = _TaskRef.of(task)
+    async def fetch(task: ListedTask, dead: int) -> TaskDeadLetters:
+        holder = TaskRef.of(task)
         if holder in denials:
-            return _TaskDeadLetters(holder, dead, [], denials[holder])
+            return TaskDeadLetters(holder, dead, [], denials[holder])
         if holder.node not in poller.reports():
-            return _TaskDeadLetters(
+            return TaskDeadLetters(
                 holder, dead, [], f"The consumer last ran on {holder.node}, which does not respond."
             )
         try:
@@ -88,7 +92,7 @@ async def dead_letters_feed(node: Node, poller: MeshPoller) -> AsyncGenerator[_L
         except MeshfoldError as error:
             if isinstance(error, GrantDenied):
                 denials[holder] = str(error)
-            return _TaskDeadLetters(holder, dead, [], str(error))
+            return TaskDeadLetters(holder, dead, [], str(error))
 
     while True:
         candidates = await _candidates(node, poller)
@@ -117,26 +121,27 @@ async def _candidates(node: Node, poller: MeshPoller) -> list[tuple[ListedTask, 
     return sorted((count for count in counts if count[1]), key=lambda count: -count[1])
 
 
-async def _held(node: Node, task: ListedTask, dead: int, event: str = "") -> _TaskDeadLetters:
+async def _held(node: Node, task: ListedTask, dead: int, event: str = "") -> TaskDeadLetters:
     if (running := await show_task(node, task, event)) is None:
-        return _TaskDeadLetters(
-            _TaskRef.of(task), dead, [], "The consumer is not running. Start it to see its dead letters."
+        return TaskDeadLetters(
+            TaskRef.of(task), dead, [], "The consumer is not running. Start it to see its dead letters."
         )
-    return _TaskDeadLetters(_TaskRef.of(task), running.progress.dead, running.letters[::-1])
+    return TaskDeadLetters(TaskRef.of(task), running.progress.dead, running.letters[::-1])
 
 
-async def _find(node: Node, holder: _TaskRef) -> list[ListedTask]:
+async def _find(node: Node, holder: TaskRef) -> list[ListedTask]:
     tasks = await find_consumer(node, holder.name, "" if holder.failover else holder.node)
-    if not (tasks := [task for task in tasks if task.task == holder.task]):
+    if not (tasks := [task for task in tasks if holder.task in ("", task.task)]):
         raise ConfigError(f"{holder.name} has no task {holder.task:.20}", item=holder.name)
     return tasks
 
 
-async def dead_letter_feed(node: Node, subject: str) -> AsyncGenerator[_TaskDeadLetters]:
+async def dead_letter_feed(node: Node, subject: str) -> AsyncGenerator[TaskDeadLetters]:
     """Yield one dead letter with its value. Raises the same errors as `NodeAdmin.query`."""
     choice = parse_subject(subject, _Choice)
-    (task,) = await _find(node, choice.holder)
-    yield await _held(node, task, task.progress.dead, choice.event or "")
+    tasks = await _find(node, choice.holder)
+    held = await all_of(_held(node, task, task.progress.dead, choice.event or "") for task in tasks)
+    yield max(held, key=lambda own: len(own.letters))
 
 
 async def redrive(node: Node, subject: str) -> _Count:

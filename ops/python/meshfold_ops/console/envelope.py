@@ -1,6 +1,7 @@
 """Downsamples any number of events for a chart, in bounded memory.
 
-Each time bucket keeps its minimum and maximum, so that spikes stay visible.
+Each time bucket keeps its minimum and maximum, so that spikes stay visible. Provisional and tainted
+events have extremes of their own, so that they stay visible too.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from meshfold_ops.console.event_rows import FIELDS_MAX, Point
+from meshfold_ops.console.event_rows import FIELDS_MAX, Mark, Point
 
 __all__ = ("ALL_KEYS", "Envelope")
 
@@ -18,8 +19,8 @@ SPANS_MAX: Final = 256
 LINES_MAX: Final = 6
 ALL_KEYS: Final = "all keys"
 
-#: A number, its time in ms, and the id of its event.
-_Sample = tuple[float, float, str]
+#: A number, its time in ms, and the id and the mark of its event.
+_Sample = tuple[float, float, str, Mark]
 
 
 class Envelope:
@@ -30,13 +31,13 @@ class Envelope:
 
     def __init__(self) -> None:
         self._span_ms = 1
-        self._spans: dict[int, dict[tuple[str | None, str], tuple[_Sample, _Sample]]] = {}
+        self._spans: dict[int, dict[tuple[str | None, str, Mark], tuple[_Sample, _Sample]]] = {}
         self._keys: set[str | None] = set()
         self._fields: dict[str, None] = {}
 
     def add(self, point: Point) -> None:
         """Add the numeric fields of an event."""
-        time_ms, key, numbers, event_id = point
+        time_ms, key, numbers, event_id, mark = point
         if not numbers:
             return
         if key not in self._keys and len(self._keys) <= LINES_MAX:
@@ -46,30 +47,30 @@ class Envelope:
         for field, number in numbers.items():
             if field in self._fields or len(self._fields) < FIELDS_MAX:
                 self._fields[field] = None
-                self._keep(key, field, (number, time_ms, event_id))
+                self._keep(key, field, (number, time_ms, event_id, mark))
         while len(self._spans) > SPANS_MAX:
             self._span_ms *= 2
             self._regroup()
 
     def points(self) -> list[Point]:
         """Return the extremes in the order of their times."""
-        numbers: dict[tuple[float, str | None, str], dict[str, float]] = {}
-        for key, field, (number, time_ms, event_id) in self._samples():
-            numbers.setdefault((time_ms, key, event_id), {})[field] = number
+        numbers: dict[tuple[float, str | None, str, Mark], dict[str, float]] = {}
+        for key, field, (number, time_ms, event_id, mark) in self._samples():
+            numbers.setdefault((time_ms, key, event_id, mark), {})[field] = number
         return sorted(
-            ((time_ms, key, fields, event_id) for (time_ms, key, event_id), fields in numbers.items()),
+            ((time_ms, key, fields, event, mark) for (time_ms, key, event, mark), fields in numbers.items()),
             key=lambda point: point[0],
         )
 
     def _samples(self) -> Iterator[tuple[str | None, str, _Sample]]:
         for lines in self._spans.values():
-            for (key, field), extremes in lines.items():
+            for (key, field, _), extremes in lines.items():
                 for sample in extremes:
                     yield key, field, sample
 
     def _keep(self, key: str | None, field: str, sample: _Sample) -> None:
         lines = self._spans.setdefault(int(sample[1] // self._span_ms), {})
-        line = (ALL_KEYS if len(self._keys) > LINES_MAX else key, field)
+        line = (ALL_KEYS if len(self._keys) > LINES_MAX else key, field, sample[3])
         low, high = lines.get(line, (sample, sample))
         lines[line] = min(low, sample), max(high, sample)
 

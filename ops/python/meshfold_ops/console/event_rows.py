@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 
 import msgspec
 
@@ -14,10 +14,11 @@ from meshfold_core.model.keys import key_path
 from meshfold_core.model.results import bounds_of
 from meshfold_mesh.protocol.call import Record
 
-__all__ = ("FIELDS_MAX", "EventRow", "Point", "point_of", "rows_of")
+__all__ = ("FIELDS_MAX", "EventRow", "Mark", "Point", "point_of", "rows_of")
 
-#: The time in ms, the device and key, the numbers in the value by their fields, and the event id.
-Point = tuple[float, str | None, dict[str, float], str]
+Mark = Literal["", "provisional", "tainted"]
+#: The time in ms, the device and key, the numbers in the value by their fields, the event id, and the mark.
+Point = tuple[float, str | None, dict[str, float], str, Mark]
 
 #: The fields of a value that are shown.
 FIELDS_MAX: Final = 24
@@ -53,10 +54,12 @@ def rows_of(events: Iterable[Event[Any]]) -> list[EventRow]:
 
 
 def point_of(event: Event[Any]) -> Point:
-    """Return the numbers of an event."""
+    """Return the numbers of an event. The result of a window is drawn at the window's start."""
     numbers = ((name, item) for name, item in _fields(_value(event), "") if isinstance(item, int | float))
     named: dict[str, float] = {_short(name): number for name, number in islice(numbers, FIELDS_MAX)}
-    return event.time / 1e6, key_path(event), named, event.id
+    time_ns = event.time if event.window_start is None else event.window_start
+    mark: Mark = "provisional" if event.provisional else "tainted" if event.taints else ""
+    return time_ns / 1e6, key_path(event), named, event.id, mark
 
 
 def _short(name: str) -> str:

@@ -24,10 +24,11 @@ from meshfold_mesh.protocol.link_report import LinkReport
 from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
 from meshfold_mesh.protocol.node_queries import GRAPH, REFUSALS, GraphQueryRequest, RecentDenials
 from meshfold_mesh.protocol.traces import TraceQuery
+from meshfold_ops.console.consumer_feed import consumer_feed, consumers_feed
 from meshfold_ops.console.dead_letters import dead_letter_feed, dead_letters_feed, redrive
 from meshfold_ops.console.exceptions_feed import exceptions_feed
 from meshfold_ops.console.history_feed import history_feed
-from meshfold_ops.console.network_feed import local_values, network_feed
+from meshfold_ops.console.node_feed import local_values, node_feed
 from meshfold_ops.console.poller import MeshPoller
 from meshfold_ops.console.route_feed import RouteFeed
 from meshfold_ops.console.rules_feed import rules_feed
@@ -76,7 +77,9 @@ def feeds_of(node: Node, poller: MeshPoller) -> dict[str, Feed]:
         "why": partial(_why, node),
         "grants": lambda _: _every(3.0, lambda: node.admin.query(GRANT_LIST, NOTHING)),
         "denials": lambda _: _every(5.0, partial(_denials, node)),
-        "graph": partial(network_feed, node),
+        "consumers": partial(consumers_feed, node),
+        "consumer": partial(consumer_feed, node),
+        "node": partial(node_feed, node),
         "local": lambda subject: _every(1.0, partial(local_values, node, subject)),
     }
 

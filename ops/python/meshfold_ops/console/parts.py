@@ -5,6 +5,7 @@ Each `at` field is the time at which the node was queried, in seconds on the con
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 
 from meshfold_mesh.protocol.call import Record
@@ -26,6 +27,7 @@ __all__ = (
     "StatusPart",
     "StoredPart",
     "TotalsPart",
+    "drops_of",
     "site_of",
 )
 
@@ -47,6 +49,8 @@ class MeshPart(Record, frozen=True, kw_only=True):
     problems: list[str]
     warnings: list[str]
     troubled: list[str]
+    #: by line: what follows from that problem
+    consequences: dict[str, tuple[str, ...]]
     #: the nodes that are offline within the `offline_max` of their roles; they are not in `nodes`
     offline: list[str]
 
@@ -77,6 +81,11 @@ class TotalsPart(FlowTotals, frozen=True, kw_only=True):
 
     shared: int
     waiting: list[str]
+    #: the number of its tasks, and the sums of their counters
+    tasks: int
+    late: int
+    dropped: int
+    dead_letters: int
     at: float
 
 
@@ -123,6 +132,13 @@ class LinksPart(Record, frozen=True):
 PolledPart: TypeAlias = (
     MeshPart | MembersPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | LinksPart
 )
+
+
+def drops_of(counters: Mapping[str, int]) -> dict[str, int]:
+    """Return the events that a consumer has dropped, by reason. They do not include its dead letters."""
+    drops = {reason: counters.get(reason, 0) for reason in ("late", "invalid", "refused", "expired")}
+    drops["missed"] = counters.get("missed", 0) - counters.get("recovered", 0)
+    return {reason: count for reason, count in drops.items() if count > 0}
 
 
 def site_of(link: LinkSummary, before: SitePart | None, now: float) -> SitePart:

@@ -42,6 +42,7 @@ from meshfold_ops.console.parts import (
     StatusPart,
     StoredPart,
     TotalsPart,
+    drops_of,
     site_of,
 )
 from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, interval_after
@@ -192,6 +193,7 @@ class MeshPoller:
             part = StoredPart({Address.parse(route.address).short: route.secrecy for route in listed})
             if part != self.parts.get("stored"):
                 self.parts["stored"] = part
+        self.parts.setdefault("stored", StoredPart({}))
 
     async def _list_recorded(self) -> None:
         self._recorded_due = time.monotonic() + MEMBERS_S
@@ -279,12 +281,24 @@ class MeshPoller:
         waiting = sorted(
             problem.subject for problem in report.problems if problem.kind == ProblemKind.BACKLOG
         )
-        totals = TotalsPart(**structs.asdict(report.totals), shared=report.shared, waiting=waiting, at=at)
+        totals = TotalsPart(
+            **structs.asdict(report.totals),
+            shared=report.shared,
+            waiting=waiting,
+            tasks=len(report.tasks),
+            late=sum(task.counters.get("late", 0) for task in report.tasks),
+            dropped=sum(sum(drops_of(task.counters).values()) for task in report.tasks),
+            dead_letters=sum(task.gauges.get("dead_letters", 0) for task in report.tasks),
+            at=at,
+        )
         before = self.parts.get(f"totals/{member.name}")
         if isinstance(before, TotalsPart):
             if _shape(totals) != _shape(before):
                 self._schedule.expire(("catalog", member.name))
-            if _shape(totals) != _shape(before) or totals.waiting != before.waiting:
+            if _shape(totals) != _shape(before) or (totals.waiting, totals.lost) != (
+                before.waiting,
+                before.lost,
+            ):
                 self._schedule.expire(("flow", member.name))
         return totals
 
@@ -325,6 +339,7 @@ class MeshPoller:
             groups=groups_of(reports, voters),
             problems=[problem.line for problem in problems if problem.severity == "error"],
             warnings=lines_of(problems, "warning"),
+            consequences={problem.line: problem.consequences for problem in problems if problem.consequences},
             troubled=sorted({problem.node for problem in problems if problem.severity == "error"}),
         )
 

@@ -183,6 +183,7 @@ class MemberHandlers:
             gateway=gateway,
             revision=revision,
             rejected=rejected,
+            last_seen_ms=None if is_alive else self._control.dormancy.last_seen_ms(identity),
             may_be_offline=not is_alive
             and self._control.dormancy.may_be_offline(identity, self._expected.listened_s),
         )

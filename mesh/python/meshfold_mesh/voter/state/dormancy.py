@@ -65,6 +65,11 @@ class DormancyTracker:
         saved = self._log.state.values.get(SEEN + member.tag.hex())
         return member.not_before_ms if saved is None else int(saved.value)
 
+    def last_seen_ms(self, member: Identity) -> int:
+        """Return the time of a member's last heartbeat, or else when the log has last recorded it online."""
+        silent_s = self._trust.directory.silent_s(member.tag)
+        return self._seen_ms(member) if silent_s is None else round(self._clock.now_ms() - 1000 * silent_s)
+
     def _step_ms(self, member: Identity) -> int:
         limits_ms = (self._limit_ms(member), self.offline_max_ms(member))
         return min([STEP_MS_MAX, *(limit_ms // STEPS for limit_ms in limits_ms if limit_ms)])

@@ -4,23 +4,25 @@ import { login, useFeed } from "./api.js";
 import { meshOf } from "./model.js";
 import { Head, Icon, badge, problem, prose, waiting } from "./parts.js";
 import { AccessView } from "./views/access.js";
+import { ConsumerView } from "./views/consumer.js";
+import { ConsumersView } from "./views/consumers.js";
 import { HealthView } from "./views/health.js";
 import { HistoryView } from "./views/history.js";
 import { MapView } from "./views/map.js";
-import { NetworksView } from "./views/networks.js";
 import { ProblemsView } from "./views/problems.js";
-import { RouteView } from "./views/route.js";
+import { LiveView, RouteView } from "./views/route.js";
 import { RoutesView } from "./views/routes.js";
 import { RulesView } from "./views/rules.js";
 import { SitesView } from "./views/sites.js";
 import { WhyView } from "./views/why.js";
 
 const MENU = {
-  map: MapView, routes: RoutesView, problems: ProblemsView, why: WhyView, networks: NetworksView,
+  map: MapView, consumers: ConsumersView, routes: RoutesView, problems: ProblemsView, why: WhyView,
   sites: SitesView, rules: RulesView, access: AccessView, health: HealthView,
 };
-/** The views that are not in the menu belong to its item "routes". */
-const VIEWS = { ...MENU, route: RouteView, history: HistoryView };
+const VIEWS = { ...MENU, consumer: ConsumerView, route: RouteView, live: LiveView, history: HistoryView };
+/** The item of the menu to which each of the other views belongs. */
+const PARENTS = { consumer: "consumers", route: "routes", live: "routes", history: "routes" };
 const LOCKED = "Open the newest link that `meshfold ui` printed. Each link works once.";
 const root = document.documentElement;
 const focusMain = () => document.querySelector("main").focus({ preventScroll: true });
@@ -43,7 +45,7 @@ function App({ view, subject }) {
   if (feed.locked) return html`<main class="locked" tabindex="-1"><${Head} title="This console is locked" about=${prose(LOCKED)} /></main>`;
   const mesh = feed.data?.mesh && meshOf(feed.data);
   const item = (name) => html`
-    <a href="#/${name}" aria-current=${name === (view in MENU ? view : "routes") ? "page" : undefined}>
+    <a href="#/${name}" aria-current=${name === (PARENTS[view] ?? view) ? "page" : undefined}>
       <${Icon} name=${name} />${name[0].toUpperCase() + name.slice(1)}
       ${name === "problems" && mesh?.problems.length > 0 && badge(mesh.problems.length, "bad")}
     </a>`;

@@ -17,7 +17,7 @@ function ticks(low, high) {
   return Array.from({ length: last - first + 1 }, (_, place) => (last - place) * step);
 }
 
-/** Each point is [time in ms, key, numbers by field, event id]. A click opens the causes of the nearest one. */
+/** Each point is [time in ms, key, numbers by field, event id, mark]. A click opens the causes of the nearest one. */
 function Chart({ points, field, isFleet }) {
   const having = points.filter((point) => Object.hasOwn(point[2], field));
   const apart = Map.groupBy(having, (point) => point[1] ?? field);
@@ -31,6 +31,8 @@ function Chart({ points, field, isFleet }) {
   const x = (time) => ((1000 * (time - begin)) / (end - begin || 1)).toFixed(1);
   const y = (value) => ((100 * (levels[0] - value)) / (levels[0] - levels.at(-1))).toFixed(2);
   const line = (key) => `M${byKey.get(key).map(([time, , numbers]) => `${x(time)},${y(numbers[field])}`).join("L")}h0`;
+  const marks = [...Map.groupBy(shown.filter((point) => point[4]), (point) => point[4])];
+  const dots = (marked) => marked.map(([time, , numbers]) => `M${x(time)},${y(numbers[field])}h0`).join("");
   const explain = ({ currentTarget, clientX, clientY }) => {
     const box = currentTarget.getBoundingClientRect();
     const distance = ([time, , numbers]) => Math.hypot(box.left + (box.width * x(time)) / 1000 - clientX, box.top + (box.height * y(numbers[field])) / 100 - clientY);
@@ -43,11 +45,13 @@ function Chart({ points, field, isFleet }) {
         <title>Click a point to see its causes</title>
         <path class="grid" d=${levels.map((level) => `M0,${y(level)}H1000`).join("")} />
         ${keys.map((key, place) => html`<path class="series-${place}" d=${line(key)} />`)}
+        ${marks.map(([mark, marked]) => html`<g class="mark ${mark}"><path d=${dots(marked)} /><path d=${dots(marked)} /></g>`)}
       </svg>
       <div class="times">${[begin, (begin + end) / 2, end].map((time) => html`<span>${clock(time)}</span>`)}</div>
     </div>
     <p class="legend">
       ${keys.map((key, place) => html`<span><i class="series-${place}" />${key}</span>`)}
+      ${marks.map(([mark]) => html`<span><i class="mark ${mark}" />${mark}</span>`)}
       ${byKey.size > keys.length && html`<span>${byKey.size - keys.length} more keys are not drawn</span>`}
     </p>`;
 }

@@ -5,7 +5,7 @@ import { clip } from "./format.js";
 import { ICONS } from "./parts.js";
 
 const [WIDTH, HEIGHT, LABEL_WIDTH, LABEL_HEIGHT] = [168, 54, 80, 22];
-/** A box grows by this much for each of its `rows`. A row is a text, or a name and a value. */
+/** A box grows by this much for each of its `rows`. A row is a text, or a name, a value and optionally a tone. */
 const ROW_HEIGHT = 17;
 const CHAR_WIDTH = 6.2;
 const sizeOf = (box) => ({ width: box.width ?? WIDTH, height: HEIGHT + ROW_HEIGHT * (box.rows?.length ?? 0) });
@@ -65,9 +65,9 @@ function drawLine(graph, line) {
 function drawRow(row, place, width) {
   const [y, chars] = [42 + ROW_HEIGHT * (place + 1), Math.floor((width - 26) / CHAR_WIDTH)];
   if (!Array.isArray(row)) return html`<text x="13" y=${y}>${clip(row, chars + 2)}</text>`;
-  const [name, value] = row;
+  const [name, value, tone] = row;
   const shown = clip(name, Math.max(Math.floor(chars / 2), chars - value.length - 1));
-  return html`<text x="13" y=${y}>${shown}</text><text class="value" x=${width - 13} y=${y}>${clip(value, chars - shown.length - 1)}</text>`;
+  return html`<text class=${tone} x="13" y=${y}>${shown}</text><text class="value ${tone}" x=${width - 13} y=${y}>${clip(value, chars - shown.length - 1)}</text>`;
 }
 
 function drawBox(graph, box) {
@@ -76,7 +76,7 @@ function drawBox(graph, box) {
   const more = Math.floor((width - WIDTH) / 8);
   return html`
     <a class="box ${box.tone} ${box.kind}" key=${box.id} href=${box.href} transform="translate(${x - width / 2} ${y - height / 2})">
-      <title>${[`${box.title}: ${box.detail}`, ...rows.map((row) => [row].flat().join(" "))].join("\n")}</title>
+      <title>${[`${box.title}: ${box.detail}`, ...rows.map((row) => [row].flat().slice(0, 2).join(" "))].join("\n")}</title>
       ${(box.many ? [10, 5, 0] : [0]).map((by) => html`<rect x=${by} y=${by} width=${width - 2 * by} height=${height} rx="10" />`)}
       <circle cx="17" cy="19" r="4" />
       <text x="28" y="24" class="title">${clip(box.title, more + (box.icon ? 14 : 16))}</text>

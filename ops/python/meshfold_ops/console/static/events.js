@@ -24,7 +24,7 @@ function fieldColumn(field, events) {
   const isNumber = events.every((event) => NUMBER.test(textOf(event, field) ?? "null"));
   const cell = (event) => {
     const text = textOf(event, field);
-    return text === undefined ? "" : html`<span class="name">${text}</span>`;
+    return text === undefined ? "" : html`<span class="name ${event.provisional ? "provisional" : event.taints.length ? "warn" : ""}">${text}</span>`;
   };
   return [field, cell, isNumber ? "number" : "field"];
 }
@@ -32,7 +32,11 @@ function fieldColumn(field, events) {
 export function EventTable({ events, empty, first }) {
   const fields = [...new Set(events.flatMap((event) => event.cells.map(([name]) => name)))].slice(0, COLUMNS_MAX);
   const hidden = (event) => event.more_fields + event.cells.filter(([name]) => !fields.includes(name)).length;
-  const remarks = (event) => [...(event.provisional ? ["provisional"] : []), ...event.taints, ...(hidden(event) ? [plural(hidden(event), "more field")] : [])].map((text) => badge(text));
+  const remarks = (event) => [
+    event.provisional && badge("provisional", "provisional"),
+    event.taints.map((taint) => badge(taint, "warn")),
+    hidden(event) > 0 && badge(plural(hidden(event), "more field")),
+  ];
   const columns = [
     ...timeColumns(events),
     ...(events.some((event) => event.device !== null) ? [["Device", (event) => event.device ?? "–", "field"]] : []),
@@ -46,7 +50,7 @@ export function EventTable({ events, empty, first }) {
 
 export function RouteHead({ name, route, current }) {
   const owners = route.owners.length > 3 ? plural(route.owners.length, "node") : route.owners.join(", ");
-  const links = [["Live", href("route", name)], ["History", href("history", name)]];
+  const links = [["Live", href("live", name)], ["History", href("history", name)]];
   return html`
     <${Head} title=${name} about=${html`${route.stored && badge("stored", "good")}${route.local && badge("local", "good")}${secrecy(route.secrecy)} ${owners && `${route.local ? "Stored only on" : "Shared by"} ${owners}`}`}>
       ${route.stored && html`<${Tabs} label="Pages of this route" links=${links} current=${current} />`}

@@ -91,10 +91,17 @@ export const linksOf = ({ name, sources, losing, totals }) => Object.entries(tot
   .map(([from, traffic]) => ({ from, to: name, rate: traffic.rate_hz, ...waitingOf(traffic), routes: sources.get(from), loses: losing.some(({ route }) => sources.get(from).has(route)) }))
   .sort((a, b) => (a.from < b.from ? -1 : 1));
 
+/** Readers count their losses since they were started, and consumers across restarts. Both include the recent drops of consumers. */
+function countsOf({ tasks = 0, late = 0, lost = 0, dropped = 0, dead_letters: dead = 0 } = {}, { losing }) {
+  const recent = sum(losing.flatMap((reading) => Object.entries(reading.dropped)), ([reason, number]) => (reason.startsWith("late") ? number : 0));
+  return { tasks, dead, dropped: Math.max(lost, dropped), late: Math.max(late, Math.min(lost, recent)) };
+}
+
 export function meshOf(parts) {
   const { mesh } = parts;
   const nodes = [...mesh.nodes, ...(mesh.offline ?? [])].sort(byName).map((name) => {
     const flow = parts[`flow/${name}`] ?? NOTHING;
+    const digested = entry(digests, flow, () => digest(name, flow));
     const member = parts.members?.members[name];
     return {
       name,
@@ -102,9 +109,11 @@ export function meshOf(parts) {
       revision: member?.revision ?? null,
       rollout: member?.gateway ?? "unassigned",
       rejected: member?.rejected ?? "",
+      lastSeen: member?.last_seen_ms,
       offline: mesh.offline?.includes(name) ?? false,
       status: parts[`status/${name}`],
       totals: flow.routes.length ? parts[`totals/${name}`] : undefined,
+      counts: countsOf(parts[`totals/${name}`], digested),
       outboxes: flow.outboxes ?? [],
       watched: parts[`watched/${name}`] ?? NOTHING,
       links: parts[`link/${name}`],
@@ -115,7 +124,7 @@ export function meshOf(parts) {
       troubled: mesh.troubled.includes(name),
       voter: mesh.voters.includes(name),
       leads: mesh.groups.filter((group) => group.leader === name).map((group) => group.group),
-      ...entry(digests, flow, () => digest(name, flow)),
+      ...digested,
     };
   });
   return { ...mesh, nodes, stored: parts.stored?.routes, now: parts.now };

@@ -1,6 +1,6 @@
 // The state and the revision of a node, as all views show them.
 import { html } from "./vendor/preact.js";
-import { count, href } from "./format.js";
+import { ago, count, href } from "./format.js";
 import { badge } from "./parts.js";
 
 const ROLLOUT = { pending: ["update pending", ""], rejected: ["update rejected", "warn"], disabled: ["not opted in", "warn"] };
@@ -9,13 +9,15 @@ const ROLLOUT = { pending: ["update pending", ""], rejected: ["update rejected",
 export const toneOf = (node) => (node.silent ? "bad" : node.troubled ? "warn" : node.offline ? "plain" : "good");
 export const urgency = (node) => ["good", "plain", "warn", "bad"].indexOf(toneOf(node));
 export const stateOf = (node) => (node.silent ? "no response" : node.troubled ? "has problems" : node.offline ? "offline" : node.status ? "online" : "pending");
+export const lastSeenOf = (node) => (node.lastSeen && (node.offline || node.silent) ? `last seen ${ago((Date.now() - node.lastSeen) / 1000)}` : "");
 export const revisionOf = (node) => (node.revision === null ? "" : `revision ${node.revision}`);
 export const rolloutOf = (node) => ROLLOUT[node.rollout]?.[0];
-export const nodeLink = ({ name }) => html`<a href=${href("networks", name)}><b>${name}</b></a>`;
+export const nodeLink = ({ name }) => html`<a href=${href("consumers", name)}><b>${name}</b></a>`;
 export const rolloutBadge = (node) => node.rollout in ROLLOUT && html`<span title=${node.rejected}>${badge(...ROLLOUT[node.rollout])}</span>`;
 
 export function stateBadge(node) {
   const shown = badge(stateOf(node), node.status || node.silent || node.troubled ? toneOf(node) : "");
+  if (lastSeenOf(node)) return html`${shown}<span class="plain" title=${new Date(node.lastSeen)}>${lastSeenOf(node)} </span>`;
   return node.troubled && !node.silent ? html`<a href="#/problems">${shown}</a>` : shown;
 }
 

@@ -13,7 +13,7 @@ export const ICONS = {
   access: "M3.5 7h9v7h-9zM5.5 7V4.5a2.5 2.5 0 0 1 5 0V7",
   open: "M3.5 7h9v7h-9zM5.5 7V4a2.5 2.5 0 0 1 5-.5",
   health: "M1 8h3l2-5 4 10 2-5h3",
-  networks: "M5 3h6v10H5zM1 6h4m-4 4h4m6-2h4",
+  consumers: "M5 3h6v10H5zM1 6h4m-4 4h4m6-2h4",
   problems: "M8 2 1.5 13.5h13zM8 6.5v3m0 2v.01",
   rules: "M3.5 2h9v12h-9zM6 5.5h4M6 8h4m-4 2.5h2",
   leader: "M3 13 2 5l3.5 3L8 3l2.5 5L14 5l-1 8z",
@@ -23,7 +23,9 @@ export const ICONS = {
 
 export const Icon = ({ name }) => html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
 export const badge = (text, tone = "") => html`<span class="badge ${tone}">${text}</span>`;
-export const routeLink = (name) => html`<a class="name" href=${href("route", name)}>${name}</a>`;
+export const routeLink = (name, view = "route") => html`<a class="name" href=${href(view, name)}>${name}</a>`;
+/** `node` is empty for a consumer with failover. */
+export const consumerLink = (name, node) => html`<a href=${href("consumer", node ? `${name}/${node}` : name)}>${name}</a>`;
 /** A message in which `this` is a command, and so is an end such as ": meshfold status". */
 export const prose = (text) => text.replace(/: (meshfold [^`;]+)$/, ": `$1`").split("`").map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
 export const note = (text) => html`<p class="note">${prose(text)}</p>`;

@@ -1,4 +1,4 @@
-// The nodes with their disks and clocks, elections, connectors and consumers.
+// The nodes with their disks and clocks, elections and connectors.
 import { html } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { fleetsOfNodes } from "../fleets.js";
@@ -40,32 +40,19 @@ const CONNECTORS = [
   ["Failures", (row) => count(row.counters.failures ?? 0), "number"],
   ["Last success", (row) => (row.worked_ms ? ago((Date.now() - row.worked_ms) / 1000) : "never"), "number"],
 ];
-const TASKS = [
-  ["Consumer", (task) => html`<b>${task.consumer}</b> ${badge(task.kind)}`],
-  ["Task", (task) => task.task],
-  ["Node", (task) => task.node],
-  ["Read", (task) => count(task.counters.read), "number"],
-  ["Published", (task) => count(task.counters.published), "number"],
-  ["Waiting", (task) => task.gauges.jobs ?? task.gauges.waiting ?? "–", "number"],
-  ["Missed", (task) => count(task.counters.missed ?? 0), "number"],
-  ["Dead letters", (task) => task.gauges.dead_letters ?? "–", "number"],
-];
 
 export function HealthView({ mesh, subject }) {
   useWatch(() => ["health"]);
   const [field, fits] = useFilter("health", subject, "Filter by node, role or machine");
   const fleets = fleetsOfNodes(mesh.nodes);
   const nodes = mesh.nodes.filter((node) => fits(node.name, node.roles, node.status?.host, fleets.get(node.name)?.title)).sort((a, b) => urgency(b) - urgency(a));
-  const rowsOf = (section) => nodes.flatMap(({ name, status }) => (status?.[section] ?? []).map((row) => ({ ...row, node: name })));
-  const [tasks, connectors] = [rowsOf("tasks"), rowsOf("connectors")];
+  const connectors = nodes.flatMap(({ name, status }) => (status?.connectors ?? []).map((row) => ({ ...row, node: name })));
   const optional = OPTIONAL.filter(([has]) => mesh.nodes.some(has)).map(([, column]) => column);
   const aged = [...NODES.toSpliced(2, 0, ...optional), ["Age", (node) => age(mesh, [node.status].filter(Boolean)), "number"]];
   const columns = mesh.administers ? [...GROUPS, ["Change", stepDown]] : GROUPS;
   return html`
-    <${Head} title="Health" about="The nodes, their connectors and consumers, and the current leaders.">${field}<//>
+    <${Head} title="Health" about="The nodes, their connectors, and the current leaders.">${field}<//>
     <${Card} title="Nodes"><${Table} columns=${aged} rows=${nodes} id=${(node) => node.name} first=${FIRST_ROWS} empty="No node matches." /><//>
     ${connectors.length > 0 && html`<${Card} title="Connectors"><${Table} columns=${CONNECTORS} rows=${connectors} first=${FIRST_ROWS} /><//>`}
-    ${tasks.length > 0 && html`
-      <${Card} title="Consumers" aside="Counted across failovers and restarts"><${Table} columns=${TASKS} rows=${tasks} first=${FIRST_ROWS} id=${(task) => `${task.node}/${task.consumer}/${task.task}`} /><//>`}
     <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter responds." /><//>`;
 }

@@ -12,8 +12,8 @@ const FIRST_ROWS = 15;
 const SPANS = { "Last hour": HOUR_MS, "Last day": 24 * HOUR_MS, "Last week": 7 * 24 * HOUR_MS, All: null };
 const spanOf = (title) => ({ title, requested: Date.now(), since_ms: SPANS[title] && Date.now() - SPANS[title] });
 
-function Stored({ route, span }) {
-  const feed = useFeed("history", JSON.stringify({ route, since_ms: span.since_ms, until_ms: span.until_ms }), { once: true });
+function Stored({ route, span, onEmpty }) {
+  const feed = useFeed("history", JSON.stringify({ route, since_ms: span.since_ms, until_ms: span.until_ms }), { once: true, onData: (data) => data.rows?.length === 0 && onEmpty?.() });
   if (!feed.data) return html`<${Card} title="Stored events">${waiting(feed)}<//>`;
   const { events, share, rows, points, gaps, more_gaps: moreGaps } = feed.data;
   if (!rows) {
@@ -23,8 +23,8 @@ function Stored({ route, span }) {
       <//>`;
   }
   return html`
-    ${gaps.length > 0 && html`<${Card} title="Gaps">${gaps.map(problem)}${moreGaps > 0 && note(`And ${plural(moreGaps, "more gap")}.`)}<//>`}
     <${ChartCard} title="Lowest and highest values" points=${points} />
+    ${gaps.length > 0 && html`<${Card} title="Gaps">${gaps.map(problem)}${moreGaps > 0 && note(`And ${plural(moreGaps, "more gap")}.`)}<//>`}
     <${Card} title=${plural(events, "stored event")} aside=${events > rows.length && `The table has the newest ${count(rows.length)}`}>
       <${EventTable} events=${rows} first=${FIRST_ROWS} empty="There are no stored events in this time range." />
       ${events > rows.length && note(`To see earlier events, choose an earlier end time, or export all events to a file: meshfold route export ${route} events.csv`)}
@@ -32,7 +32,7 @@ function Stored({ route, span }) {
 }
 
 export function HistoryView({ mesh, subject }) {
-  const [span, setSpan] = useState(() => spanOf("Last day"));
+  const [span, setSpan] = useState(() => ({ ...spanOf("Last day"), isDefault: true }));
   const route = { owners: [], ...useRoutes(mesh).find(({ name }) => name === subject), stored: true };
   const submit = (event) => {
     event.preventDefault();
@@ -49,5 +49,5 @@ export function HistoryView({ mesh, subject }) {
         <button>Show</button>
       </form>
     </div>
-    <${Stored} key=${span.requested} route=${subject} span=${span} />`;
+    <${Stored} key=${`${span.title} ${span.requested}`} route=${subject} span=${span} onEmpty=${span.isDefault ? () => setSpan(spanOf("All")) : undefined} />`;
 }

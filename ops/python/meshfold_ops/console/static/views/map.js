@@ -3,9 +3,9 @@ import { html, useMemo, useRef, useState } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { Diagram } from "../diagram.js";
 import { fleetsOfNodes, fleetsOfSites } from "../fleets.js";
-import { byName, count, href, plural, rate, sum } from "../format.js";
+import { byName, count, href, plural, rate, short, sum } from "../format.js";
 import { backlog, backlogTone, fleetLinksOf, linksOf, useRoutes, waitingOf } from "../model.js";
-import { revisionOf, revisionsOf, rolloutOf, stateOf, statesOf, toneOf } from "../nodes.js";
+import { lastSeenOf, revisionOf, revisionsOf, rolloutOf, stateOf, statesOf, toneOf } from "../nodes.js";
 import { Card, Metrics, Head, Icon, SITE_TONES, age } from "../parts.js";
 
 const width = (hz) => Math.min(9, 1 + 1.8 * Math.log10(1 + hz)).toFixed(1);
@@ -17,6 +17,19 @@ const sharedBy = (node) => node.shares.filter((row) => !row.stays_on_node);
 const routesOf = (node) => [sharedBy(node).length && `shares ${sharedBy(node).length}`, node.readings.length && `reads ${node.readings.length}`];
 const joined = (texts) => texts.filter(Boolean).join(" · ");
 const distinct = (fleets) => [...new Set(fleets.values())];
+const countOf = (nodes, field) => sum(nodes, (node) => node.counts[field]);
+
+/** The rows of a box about the events that its nodes have not processed. */
+function lossesOf(nodes) {
+  const [late, dropped, dead] = ["late", "dropped", "dead"].map((field) => countOf(nodes, field));
+  return [["late", late], ["other drops", dropped - late], ["dead letters", dead]].filter(([, number]) => number > 0).map(([name, number]) => [name, short(number), "warn"]);
+}
+
+function pageOf(node) {
+  if (node.silent) return "#/health";
+  if (node.counts.tasks || node.offline) return href("consumers", node.name);
+  return node.troubled ? "#/problems" : href(revisionOf(node) ? "consumers" : "routes", node.name);
+}
 
 function nodeBox(node) {
   const roles = joined([node.voter && "voter", node.links && "links", ...routesOf(node)]) || "no routes";
@@ -25,11 +38,11 @@ function nodeBox(node) {
     id: node.name,
     title: node.name,
     detail: node.silent ? "not responding" : node.offline ? "offline" : detail,
-    rows: [revisionOf(node), rolloutOf(node)].filter(Boolean),
+    rows: [lastSeenOf(node), revisionOf(node), rolloutOf(node), ...lossesOf([node])].filter(Boolean),
     group: machineOf(node),
     icon: node.leads.length > 0 && "leader",
     tone: toneOf(node),
-    href: node.silent ? "#/health" : node.troubled ? "#/problems" : href(revisionOf(node) ? "networks" : "routes", node.name),
+    href: pageOf(node),
   };
 }
 
@@ -40,7 +53,7 @@ function fleetBox({ id, title, members }) {
     id,
     title,
     detail: joined([plural(members.length, "node"), state]),
-    rows: [...more, ...revisionsOf(members).slice(0, REVISIONS_MAX)],
+    rows: [...more, ...revisionsOf(members).slice(0, REVISIONS_MAX), ...lossesOf(members)],
     group: machines.size === 1 ? [...machines][0] : "",
     many: true,
     width: FLEET_WIDTH,
@@ -50,10 +63,10 @@ function fleetBox({ id, title, members }) {
 }
 
 const tile = (node) => html`
-  <a class="tile ${toneOf(node)}" key=${node.name} href=${href("networks", node.name)} title=${node.rejected}>
+  <a class="tile ${toneOf(node)}" key=${node.name} href=${href("consumers", node.name)} title=${node.rejected}>
     <b>${node.name}</b>
     <span>${joined([stateOf(node), revisionOf(node)])}</span>
-    ${rolloutOf(node) && html`<span>${rolloutOf(node)}</span>`}
+    ${[lastSeenOf(node), rolloutOf(node)].filter(Boolean).map((text) => html`<span>${text}</span>`)}
   </a>`;
 
 /** The nodes of a box, one by one. They are drawn only while it is expanded. */
@@ -142,16 +155,20 @@ export function MapView({ mesh }) {
   const total = (field) => sum(totals, (row) => row[field]);
   const shares = mesh.nodes.map((node) => node.shares);
   const shared = useMemo(() => new Set(mesh.nodes.flatMap(sharedBy).map((row) => row.route)).size, shares);
+  const [dropped, late, dead] = ["dropped", "late", "dead"].map((field) => countOf(mesh.nodes, field));
+  const linked = (number) => (number ? html`<a href="#/consumers">${count(number)}</a>` : "0");
   const metrics = [
     ["Nodes responding", `${mesh.nodes.length - mesh.silent.length - offline} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
     ["Shared routes", count(shared)],
     ["Events delivered", rate(total("rate_hz"))],
     ["Lag", backlog(totals.map(waitingOf))],
-    ["Lost, with a reason", count(total("lost")) + (total("unknown_tail") ? " + ?" : ""), total("lost") && "warn"],
+    ["Dropped events", count(dropped) + (total("unknown_tail") ? " + ?" : ""), dropped && "warn"],
+    ["Of those, late", linked(late), late && "warn"],
+    ["Dead letters", linked(dead), dead && "warn"],
     ["Unexplained", count(total("unexplained")), total("unexplained") && "bad"],
   ];
   return html`
-    <${Head} title="Map" about="The flow of events between nodes. Select a node or a line to see its routes.">
+    <${Head} title="Map" about="The flow of events between nodes. Select a node to see its consumers, or a line to see its routes.">
       ${totals.length > 0 && html`<p>Age of the counters: ${age(mesh, totals)}</p>`}
     <//>
     <${Metrics} items=${metrics} />

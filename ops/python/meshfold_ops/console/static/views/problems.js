@@ -2,16 +2,17 @@
 import { html, useState } from "../vendor/preact.js";
 import { useFeed, useWatch } from "../api.js";
 import { ago, byName, clip, clock, count, href, plural, sum } from "../format.js";
-import { Action, Card, Head, Table, badge, note, problem, prose, reasons, routeLink, waiting } from "../parts.js";
+import { Action, Card, Head, Table, badge, consumerLink, note, problem, prose, reasons, routeLink, waiting } from "../parts.js";
 
 const FIRST_ROWS = 8;
 const WITHHELD = "An exception can contain any value, so viewing it requires permission to read all routes, or to administer the mesh.";
+const listOf = (consequences) => html`<ul class="consequences">${consequences.map((text) => html`<li>As a result, ${prose(text)}</li>`)}</ul>`;
 const PROBLEMS = [
   ["Severity", ([severity]) => badge(severity, severity === "error" ? "bad" : "warn")],
-  ["What is wrong, and what to do", ([, line]) => prose(line), "wide"],
+  ["What is wrong, and what to do", ([, line, consequences]) => [prose(line), consequences && listOf(consequences)], "wide"],
 ];
 const LOSSES = [
-  ["Route", (reading) => routeLink(reading.route)],
+  ["Route", (reading) => routeLink(reading.route, "live")],
   ["Reader", (reading) => reading.reader],
   ["Lost", (reading) => count(reading.lost), "number"],
   ["Reasons", (reading) => reasons(reading.dropped), "wide"],
@@ -77,7 +78,7 @@ function Reason({ letter, subject }) {
     </details>`;
 }
 
-function Letters({ held: { holder, dead, letters, error }, mayChange }) {
+export function Letters({ held: { holder, dead, letters, error }, mayChange, title }) {
   const subject = (event) => JSON.stringify({ holder, event });
   const who = `the ${holder.kind} ${holder.name}`;
   const redrive = (letter) => html`
@@ -90,11 +91,11 @@ function Letters({ held: { holder, dead, letters, error }, mayChange }) {
     ...(mayChange ? [["Change", redrive, "last"]] : []),
   ];
   const aside = html`
-    ${badge(holder.kind)} ${/^(main|queue)$/.test(holder.task) ? "" : `task ${holder.task}`} ${routeLink(holder.route)}
+    ${!title && html`${badge(holder.kind)} ${consumerLink(holder.name, holder.failover ? "" : holder.node)} ${/^(main|queue)$/.test(holder.task) ? "" : `task ${holder.task}`} ${routeLink(holder.route)}`}
     ${mayChange && !error && html`
       <${Action} name="redrive" subject=${subject(null)} confirmation="Deliver all dead letters of ${who} again?" done="Redriven">Redrive all<//>`}`;
   return html`
-    <${Card} title="${holder.name} at ${holder.node}: ${plural(dead, "dead letter")}" aside=${aside}>
+    <${Card} title=${title ?? `${holder.name} at ${holder.node}: ${plural(dead, "dead letter")}`} aside=${aside}>
       ${error ? problem(error) : html`<${Table} columns=${columns} rows=${letters} id=${(letter) => letter.event + letter.group} first=${FIRST_ROWS} />`}
       ${!error && dead > sum(letters, (letter) => letter.events) && note(`Only the newest ${letters.length} are listed.`)}
     <//>`;
@@ -110,7 +111,7 @@ function DeadLetters({ mesh }) {
 
 export function ProblemsView({ mesh }) {
   useWatch(() => ["health"]);
-  const lines = [...mesh.problems.map((line) => ["error", line]), ...mesh.warnings.map((line) => ["warning", line])];
+  const lines = [...mesh.problems.map((line) => ["error", line, mesh.consequences[line]]), ...mesh.warnings.map((line) => ["warning", line, mesh.consequences[line]])];
   const losing = mesh.nodes.flatMap((node) => node.losing).sort((a, b) => b.lost - a.lost);
   return html`
     <${Head} title="Problems" about="What needs attention, why, and what to do about it." />

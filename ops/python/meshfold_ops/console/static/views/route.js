@@ -6,6 +6,7 @@ import { EventTable, RouteHead } from "../events.js";
 import { byName, count, duration, moment, rate } from "../format.js";
 import { backlog, freshest, hasPlaceholders, tail, useRoutes } from "../model.js";
 import { Card, Choice, Table, age, note, reasons, routeLink, waiting } from "../parts.js";
+import { HistoryView } from "./history.js";
 
 const POINTS_MAX = 4000;
 const FIRST_ROWS = 10;
@@ -81,7 +82,13 @@ function Values({ route, isPending }) {
     <${Events} values=${feed.data} />`;
 }
 
+/** A durable route opens on its history. */
 export function RouteView({ mesh, subject }) {
+  const isStored = useRoutes(mesh).some(({ name, stored }) => name === subject && stored);
+  return mesh.stored ? html`<${isStored ? HistoryView : LiveView} mesh=${mesh} subject=${subject} />` : waiting({});
+}
+
+export function LiveView({ mesh, subject }) {
   useWatch(() => [subject]);
   const route = freshest(mesh, useRoutes(mesh).find(({ name }) => name === subject) ?? { owners: [], readings: [], fleets: [] });
   const namesake = mesh.nodes.find(({ name }) => subject.startsWith(`${name}/`));
@@ -92,7 +99,7 @@ export function RouteView({ mesh, subject }) {
       ? html`<${Card} title="Events">${note(`${namesake.name} is offline, and the mesh stores no events of this route.`)}<//>`
       : html`<${Values} route=${subject} isPending=${isUnknown && mesh.nodes.some((node) => !node.listed && !node.silent && !node.offline)} />`;
   const throughFleet = ({ name, readings }) => html`
-    <p class="note">Read through ${routeLink(name)} by ${readings.map((reading) => reading.reader).join(", ")}. The counters are on that page.</p>`;
+    <p class="note">Read through ${routeLink(name, "live")} by ${readings.map((reading) => reading.reader).join(", ")}. The counters are on that page.</p>`;
   return html`
     <${RouteHead} name=${subject} route=${route} current="Live" />
     ${values}

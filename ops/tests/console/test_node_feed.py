@@ -13,7 +13,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.members import MEMBER_LIST
 from meshfold_mesh.protocol.node_queries import PREVIEWS, Preview, PreviewQuery, Previews, RoutePreview
-from meshfold_ops.console.network_feed import network_feed
+from meshfold_ops.console.drawing import Drawing
+from meshfold_ops.console.node_feed import node_feed
 from tools.sample_sites import GATEWAY, TAGS
 
 pytestmark = pytest.mark.slow
@@ -30,6 +31,11 @@ office = ["office"]
 operator = ["console"]
 """
 RAW, MEANS = "site-1/line/tags", "site-1/line/means"
+
+
+def lines_of(drawing: Drawing) -> set[tuple[str, str]]:
+    boxes = drawing.boxes
+    return {(boxes[line.source].title, boxes[line.target].title) for line in drawing.lines.values()}
 
 
 @pytest.mark.mesh(rules=RULES)
@@ -49,27 +55,24 @@ async def test_a_viewer_sees_the_routes_and_values_that_its_grants_allow(
     async def seen_by(name: str) -> Any:
         node = mesh.node(name)
         assert node is not None
-        async with contextlib.aclosing(network_feed(node, "site-1")) as feed:
+        async with contextlib.aclosing(node_feed(node, "site-1")) as feed:
             return await anext(feed)
 
-    whole = await seen_by("console")
-    assert whole.gateway.routes == {"tags": RAW, "means": MEANS}
-    assert whole.gateway.connections == [("tags", "mean.in"), ("mean.out", "means")]
-    assert "press.local" not in str(whole.gateway)
+    whole = (await seen_by("console")).drawing
+    assert lines_of(whole) == {("press", "tags"), ("tags", "mean"), ("mean", "means"), ("means", "panel")}
+    assert whole.boxes["actor line/mean"].received == whole.boxes["source press"].emitted == 3 * len(TAGS)
+    assert "press.local" not in str(whole)
     for route in (RAW, MEANS):
-        assert whole.values[route].keys == len(TAGS)
-        assert [(row.key, row.value) for row in whole.values[route].values[:2]] == [
-            ("celsius", "40"),
-            ("load", "870"),
-        ]
+        values = whole.boxes[f"route {route}"].values
+        assert values.keys == len(TAGS)
+        assert [(row.key, row.value) for row in values.values[:2]] == [("celsius", "40"), ("load", "870")]
 
-    limited = await seen_by("office")
-    assert limited.gateway == whole.gateway and list(limited.values) == [MEANS]
-    assert (await seen_by("guest")).gateway is None
+    limited = (await seen_by("office")).drawing
+    assert lines_of(limited) == lines_of(whole) and limited.boxes["actor line/mean"].received is None
+    assert [box.route for box in limited.boxes.values() if box.values] == [MEANS]
+    assert not (await seen_by("guest")).drawing.boxes
     await mesh.command(f"grant issue guest {MEANS} --action META_READ")
-    outline = (await seen_by("guest")).gateway
-    assert (list(outline.routes), outline.sources, list(outline.sinks)) == (["means"], {}, ["panel"])
-    assert outline.connections == [("mean.out", "means")]
+    assert lines_of((await seen_by("guest")).drawing) == {("mean", "means"), ("means", "panel")}
 
     for viewer, roles in ((console, ["office"]), (office, [])):
         members = (await viewer.admin.query(MEMBER_LIST, NOTHING)).nodes
