@@ -10,6 +10,7 @@ from msgspec import structs
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.field_types import TEXT_CHARS_MAX
+from meshfold_mesh.protocol.gaps import GapRow
 from meshfold_mesh.protocol.problem import CONSEQUENCES_MAX, Problem, ProblemKind
 from meshfold_mesh.protocol.report import Report, TaskRow
 from meshfold_mesh.protocol.waiting import WAITING, WAITING_UPSTREAM
@@ -92,17 +93,15 @@ class _Causes:
             return self._upstream(inputs, (WAITING, WAITING_UPSTREAM))
         if what != _GAPS:
             return None
-        letters = self._own(rows, (ProblemKind.DEAD_LETTERS,))
-        causes = [
-            letters if gap.cause == "dead_letter" and letters is not None else self._of_input(gap.route)
-            for _, row in rows
-            for gap in (row.gaps.rows if row.gaps else ())
-        ]
+        causes = [self._of_gap(gap, rows) for _, row in rows for gap in (row.gaps.rows if row.gaps else ())]
         return None if None in causes else next(iter(causes), None)
 
-    def _of_input(self, route: str) -> int | None:
-        tag = route_tag(route)
-        return self._losses.get(tag, self._upstream([tag], (ProblemKind.DEAD_LETTERS, _GAPS)))
+    def _of_gap(self, gap: GapRow, rows: Iterable[tuple[str, TaskRow]]) -> int | None:
+        tag = route_tag(gap.route)
+        if gap.cause != "dead_letter":
+            return self._losses.get(tag, self._upstream([tag], (_GAPS,)))
+        own = self._own(rows, (ProblemKind.DEAD_LETTERS,))
+        return self._upstream([tag], (ProblemKind.DEAD_LETTERS, _GAPS)) if own is None else own
 
     def _own(self, rows: Iterable[tuple[str, TaskRow]], kinds: Sequence[str]) -> int | None:
         keys = ((node, row.consumer, kind) for node, row in rows for kind in kinds)
