@@ -17,6 +17,7 @@ from dataclasses import dataclass
 import msgspec
 
 import meshfold as mf
+from meshfold.mesh import Consumer
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.console.consumer_feed import consumer_feed
@@ -50,7 +51,7 @@ def borough(trip: Trip) -> str:
     return BOROUGHS[trip.zone]
 
 
-def declare_fares(centre: mf.Node) -> mf.Consumer:
+def declare_fares(centre: mf.Node) -> Consumer:
     """Sum the fares of each borough by the hour."""
     hourly = (
         centre.pipe(trips)

@@ -54,7 +54,9 @@ async def follow(mesh: SimulatedMesh, finding: Any) -> str:
 
 
 async def rows(mesh: SimulatedMesh, route: mf.Route[int], **selection: Any) -> list[int | str]:
-    events = sorted(await mesh.node("centre").history(route, **selection), key=lambda event: event.time)
+    centre = mesh.node("centre")
+    assert centre is not None
+    events = sorted(await centre.history(route, **selection), key=lambda event: event.time)
     return ["marked" if "STATE_PARTIAL" in own.taints else own.value for own in events if not own.provisional]
 
 
