@@ -157,7 +157,7 @@ def _summary(tasks: Sequence[ListedTask], rows: Sequence[ConsumerRow]) -> _Consu
         kind=rows[0].kind,
         routes=rows[0].routes,
         tasks=own,
-        state=min((task.state for task in own), key=_WORST_FIRST.index),
+        state=min(own, key=lambda task: _WORST_FIRST.index(task.state)).state,
         is_rewinding=any(row.rewinding for row in rows),
         pending=next(filter(None, (row.pending for row in rows)), None),
         lag=None if len(lags) < len(rows) else sum(lags) if is_filtered else max(lags),
