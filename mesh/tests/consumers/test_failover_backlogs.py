@@ -186,7 +186,9 @@ async def test_the_lag_of_a_partition_has_the_events_of_all_keys_behind_its_offs
     plant.mesh.kill("w1")
 
 
-async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(plant: Plant) -> None:
+async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter_until_a_rewind(
+    plant: Plant,
+) -> None:
     mesh = plant.mesh
     mesh.allow_failures("ZeroDivisionError")
     broken = {2}
@@ -207,6 +209,12 @@ async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(pl
     assert "after its window had closed" in letter["reason"]
     await mesh.advance(10)
     assert (await mesh.command("consumer ls --json")).json["consumers"][0]["counters"]["late"] == 1
+    (problem,) = (await mesh.status()).problems
+    command = problem.split("`meshfold ")[1].rstrip("`")
+    assert command.startswith("consumer rewind sums --since")
+    await mesh.command(f"{command} --yes")
+    await mesh.advance(5)
+    assert not (await mesh.status()).findings
 
 
 async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_restart(plant: Plant) -> None:

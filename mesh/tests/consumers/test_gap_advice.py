@@ -165,3 +165,52 @@ def test_a_missing_permission_is_named_until_a_rewind_has_it() -> None:
         assert await rows(mesh, BILLS) == [30]
 
     simulate(scenario, rules=RULES, grace="30d")
+
+
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("failover", [False, True], ids=["outbox", "store"])
+def test_a_rewind_removes_the_mark_of_a_dead_letter_that_was_redriven_upstream(failover: bool) -> None:
+    broken = {5}
+
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        checked = node.pipe(KWH).map(lambda value: 1 // 0 if value in broken else value)
+        checked.into(CHECKED, name="check", failover=failover)
+        node.pipe(CHECKED).tumbling_window("10s", aggregate=mf.sum_()).into(
+            BILLS, name="bills", failover=failover
+        )
+
+    async def scenario(mesh: SimulatedMesh) -> None:
+        mesh.allow_failures("ZeroDivisionError")
+        _, site = await mesh.start(("centre", centre), "site-1")
+        first_ns = time.time_ns()
+        for value, time_ns in ((10, first_ns), (5, first_ns), (1, first_ns + 20 * 10**9)):
+            await site.publish(KWH.of(site.name), value, time=time_ns, until="broker")
+        await mesh.advance(3)
+        broken.clear()
+        await mesh.command("consumer redrive check")
+        (finding,) = await findings(mesh)
+        assert await follow(mesh, finding) == "rewind"
+        assert not await findings(mesh)
+        assert await rows(mesh, BILLS) == [15]
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
+def test_a_rewind_does_not_miss_superseded_input_that_it_could_never_read() -> None:
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        await billing(width="2s")[1](node, stop)
+        node.pipe(BILLS).tumbling_window("2s", aggregate=mf.sum_()).into(TOTALS, name="totals")
+
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, site = await mesh.start(("centre", centre), "site-1")
+        for number in range(6):
+            if number == 3:
+                await mesh.replace("centre")
+            await site.publish(KWH.of(site.name), 10, time=time.time_ns())
+            await mesh.advance(2)
+        await mesh.apply(MAY_REPLAY)
+        await mesh.command("consumer rewind bills --yes")
+        await mesh.advance(8)
+        assert "rebuilt" not in (await mesh.command("consumer show totals")).out
+
+    simulate(scenario, rules=RULES, grace="30d")

@@ -67,3 +67,23 @@ def test_merged_records_cover_every_gap_that_is_not_accepted(devices: int, accep
     for state, device, time_ns in reported[::16]:
         own = (row for row in rows if row.state == state and row.device in ("", device))
         assert any(row.since_ns <= time_ns <= (row.until_ns or 0) for row in own)
+
+
+def test_an_accepted_gap_stays_accepted_if_a_rewind_upstream_gives_it_another_id() -> None:
+    records = GapRecords()
+    records.add(b"costs", Gap("lost", 10, 20, id=1), PLACE, "missing", 30)
+    assert records.accept(lambda _: True)
+    records.add(b"costs", Gap("lost", 10, 20, id=2), PLACE, "missing", 50)
+    assert states(records) == []
+    records.add(b"costs", Gap("lost", 10, 21, id=3), PLACE, "missing", 50)
+    assert states(records) == ["open"]
+
+
+def test_the_gap_of_a_node_can_taint_the_result_of_any_device() -> None:
+    records = GapRecords()
+    place = ("plant/line/counts", "gateway")
+    records.add(b"counts", Gap("lost", 10, 20, id=1), place, "missing", 30, is_of_node=True)
+    records.add_mark("sensor-1", 15, 40)
+    records.add(b"counts", Gap("lost", 10, 20, id=1, is_filled=True), place, "missing", 50, is_of_node=True)
+    records.drop_harmless()
+    assert states(records) == ["filled"]

@@ -36,7 +36,7 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.protocol.queues import REASON_CHARS_MAX
 from meshfold_native import pack_events, redact, unpack_events
 
-__all__ = ("DEAD_BYTES_MAX", "DeadLetterRecord", "DeadLetters", "Removal")
+__all__ = ("DEAD_BYTES_MAX", "TOO_LATE", "DeadLetterRecord", "DeadLetters", "Removal")
 
 #: Why a dead letter is removed. One that is replaced by a new one counts as `redriven`.
 Removal: TypeAlias = Literal["redriven", "discarded", "read_again"]
@@ -48,6 +48,10 @@ DEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 OVERHEAD_BYTES: Final = 2 * REASON_CHARS_MAX + 256
 #: Characters of a value that are shown.
 VALUE_CHARS_MAX: Final = 2000
+#: The reason of a dead letter for which another redrive is useless.
+TOO_LATE: Final = (
+    "it was redriven after its window had closed: `meshfold consumer rewind` recomputes the windows"
+)
 _PART: Final = "dead letters"
 #: The id of the dead letter that counts the skipped events whose payloads could not be fetched.
 _UNFETCHED: Final = "unfetched-payloads"
@@ -229,7 +233,14 @@ class DeadLetters:
 
     def gauges(self) -> dict[str, int]:
         """Return its values for `status` and the metrics."""
-        return {"dead_letters": self.events, "dead_letters_full": int(self.is_full)}
+        are_late = bool(self._letters) and all(
+            own.reason.endswith(TOO_LATE) for own in self._letters.values()
+        )
+        return {
+            "dead_letters": self.events,
+            "dead_letters_full": int(self.is_full),
+            "dead_letters_late": int(are_late),
+        }
 
     def room_for(self, events: Sequence[Event[Any]]) -> int:
         """Return how many of these events a step may process, assuming that all fail. The minimum is one."""

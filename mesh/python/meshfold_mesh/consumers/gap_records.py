@@ -57,11 +57,14 @@ class _Record(msgspec.Struct, array_like=True):
     state: Literal["open", "filled", "accepted"] = "open"
     #: when a final result last lacked its events, by the wall clock; 0 if none has
     marked_ns: int = 0
+    #: whether `device` names a node, whose events may be of any device
+    is_of_node: bool = False
 
     def include(self, other: _Record) -> None:
         """Extend it to another record of the same cause and state."""
         self.route = self.route if self.route == other.route else ""
         self.device = self.device if self.device == other.device else ""
+        self.is_of_node |= other.is_of_node
         self.since_ns = min(self.since_ns, other.since_ns)
         self.until_ns = max(self.until_ns, other.until_ns)
         self.seen_ns = max(self.seen_ns, other.seen_ns)
@@ -78,6 +81,12 @@ class _Record(msgspec.Struct, array_like=True):
             and self.since_ns <= other.until_ns <= self.until_ns
         )
 
+    def repeats(self, other: _Record) -> bool:
+        """Return whether it has the cause, the place and the end of another record, and these identify it."""
+        is_same = (self.cause, self.route, self.device) == (other.cause, other.route, other.device)
+        is_identified = self.until_ns < END_OF_TIME_NS or bool(self.device)
+        return is_same and is_identified and self.until_ns == other.until_ns
+
 
 class GapRecords(msgspec.Struct, array_like=True):
     """The records of one task. They are saved with its checkpoint."""
@@ -88,18 +97,30 @@ class GapRecords(msgspec.Struct, array_like=True):
     #: when the operator last accepted all of them, by the wall clock
     accepted_ns: int = 0
 
-    def add(self, name: bytes, gap: Gap, place: tuple[str, str], finding: Finding, now_ns: int) -> None:
+    def add(
+        self,
+        name: bytes,
+        gap: Gap,
+        place: tuple[str, str],
+        finding: Finding,
+        now_ns: int,
+        *,
+        is_of_node: bool = False,
+    ) -> None:
         """Add or change a gap. Call `drop_harmless` after the results that came with it.
 
         :param name: identifies its route and its producer
         :param place: its route and its device
+        :param is_of_node: whether that is the name of a node instead
         """
         name += gap.id.to_bytes(8)
         known = self.records.pop(name, None)
         if gap.cause in _UNREPORTED or (gap.is_filled and known is None):
             return
         until_ns = END_OF_TIME_NS if gap.until_ns is None else max(0, gap.until_ns)
-        record = _Record(gap.cause, *place, max(0, gap.since_ns or 0), until_ns, now_ns)
+        record = _Record(
+            gap.cause, *place, max(0, gap.since_ns or 0), until_ns, now_ns, is_of_node=is_of_node
+        )
         if known is not None:
             record.since_ns = min(record.since_ns, known.since_ns)
             record.marked_ns = known.marked_ns
@@ -109,6 +130,9 @@ class GapRecords(msgspec.Struct, array_like=True):
         was_accepted = known is not None and known.state == "accepted" and until_ns <= known.until_ns
         if finding == "repeated":
             was_accepted = was_accepted or any(own.covers(record) for own in self._in_state("accepted"))
+        elif known is None:
+            # A rewind upstream repeats its gaps with new ids, before this task is rewound, if at all.
+            was_accepted = any(record.repeats(own) for own in self._in_state("accepted"))
         if is_filled and not (finding == "repeated" and record.marked_ns):
             record.state = "filled"
         elif was_accepted:
@@ -135,7 +159,9 @@ class GapRecords(msgspec.Struct, array_like=True):
         """Record a final result that is tainted `STATE_PARTIAL`."""
         for own in self.records.values():
             has_device = f"{device}/".startswith(f"{own.device}/") or own.device.startswith(f"{device}/")
-            applies = own.since_ns <= time_ns and (has_device or not (device and own.device))
+            applies = own.since_ns <= time_ns and (
+                has_device or own.is_of_node or not (device and own.device)
+            )
             if applies and self._can_mark(own, now_ns):
                 own.marked_ns = now_ns
 

@@ -6,7 +6,7 @@ Only this module and `consumer_findings` decide what counts as a problem.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec import structs
@@ -15,7 +15,7 @@ from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.consumers import task_label
 from meshfold_mesh.protocol.field_types import TEXT_CHARS_MAX
 from meshfold_mesh.protocol.flow_totals import backlogs_of, lag_text, reader_of
-from meshfold_mesh.protocol.gaps import gap_problem
+from meshfold_mesh.protocol.gaps import gap_problem, rewind_command
 from meshfold_mesh.protocol.leaders import control_of, groups_of, responding_voters
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
@@ -107,10 +107,9 @@ def findings(
         problems += _of_machine(report)
         problems += _of_credentials(report)
         problems += _of_losses(report)
-        problems += filter(None, (dead_letter_problem(report.name, row) for row in report.tasks))
         for link in report.links:
             problems += _of_link(name, link)
-    problems += _of_gaps(reports)
+    problems += _of_consumers(reports)
     if voters is not None:
         problems += _of_voters(reports, voters)
         problems += _of_versions(reports)
@@ -226,8 +225,11 @@ def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
         yield Problem(ProblemKind.LINK, name, f"{link.site} missed", text, fix, "warning")
 
 
-def dead_letter_problem(node: str, row: TaskRow) -> Problem | None:
-    """Return the problem of a task that has dead letters, if it has any."""
+def dead_letter_problem(node: str, row: TaskRow, tasks: Sequence[TaskRow] = ()) -> Problem | None:
+    """Return the problem of a task that has dead letters, if it has any.
+
+    :param tasks: all tasks of its consumer, if they are known. A command applies to all of them
+    """
     if not (count := row.gauges.get("dead_letters")):
         return None
     label = task_label(row.consumer, row.task)
@@ -235,6 +237,13 @@ def dead_letter_problem(node: str, row: TaskRow) -> Problem | None:
     option = "" if row.failover else f" --node {node}"
     command = f"meshfold consumer redrive {row.consumer}{option}"
     fix = f"fix the error that `consumer show` prints, and run `{command}`"
+    if tasks and all(own.gauges.get("dead_letters_late") for own in tasks if own.gauges.get("dead_letters")):
+        text += ", which were redriven after their windows had closed"
+        if rewinds := [own.gaps.rewind_ns for own in tasks if own.gaps and own.gaps.rewind_ns is not None]:
+            command = rewind_command(row.consumer, min(rewinds), "" if row.failover else node)
+            fix = f"to recompute the results, run `{command}`"
+        else:
+            fix = f"to give them up, run `meshfold consumer discard {row.consumer}{option}`"
     if row.gauges.get("dead_letters_full"):
         text += "; its dead-letter store is full, so it waits until some are redriven or discarded"
     return Problem(ProblemKind.DEAD_LETTERS, node, label, text, fix)
@@ -275,13 +284,15 @@ def _of_task_losses(report: Report) -> Iterator[Problem]:
             yield Problem(ProblemKind.TASKS, name, f"{task} reordered", text, fix, "warning")
 
 
-def _of_gaps(reports: Mapping[str, Report]) -> Iterator[Problem]:
-    """Yield one warning for each consumer, whichever nodes run its partitions."""
+def _of_consumers(reports: Mapping[str, Report]) -> Iterator[Problem]:
+    """Yield the dead letters of each task, and one warning for the gaps of all partitions of a consumer."""
     consumers: dict[tuple[str, str], list[tuple[str, TaskRow]]] = {}
     for name, report in sorted(reports.items()):
         for row in report.tasks:
             consumers.setdefault((row.consumer, "" if row.failover else name), []).append((name, row))
     for (consumer, owner), rows in consumers.items():
+        tasks = [row for _, row in rows]
+        yield from filter(None, (dead_letter_problem(reports[name].name, row, tasks) for name, row in rows))
         if node_gaps := [(name, row.gaps) for name, row in rows if row.gaps is not None]:
             yield gap_problem(node_gaps[0][0], consumer, [gaps for _, gaps in node_gaps], failover=not owner)
 

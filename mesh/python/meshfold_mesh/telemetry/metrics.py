@@ -330,7 +330,7 @@ def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
         lambda row: row.gauges,
         (
             "Dead letters, waiting events, jobs and workers of the tasks that run on this node,"
-            " and 1 if a dead-letter store is full."
+            " and 1 if a dead-letter store is full, or has only events that were redriven too late."
         ),
         by="type",
     )

@@ -40,6 +40,7 @@ class GapRecorder:
         offset: SavedOffset,
         rewind: Rewind | None,
         backfill: Rewind | None,
+        name_of: Callable[[bytes], str],
         now_ns: Callable[[], int],
     ) -> None:
         self._spec = spec
@@ -47,6 +48,7 @@ class GapRecorder:
         self._task = task
         self._records = records
         self._offset = offset
+        self._name_of = name_of
         self._now_ns = now_ns
         self._inputs = RouteFinder(spec.inputs)
         self._recomputes = rewind is not None and not rewind.is_silent
@@ -79,23 +81,28 @@ class GapRecorder:
         :param is_stored: whether the input has its events
         """
         finding: Finding = "repeated" if self._recomputes else "stored" if is_stored else "missing"
-        place = ("" if route is None else route.text, self._device(name, gap, route))
-        self._records.add(name, gap, place, finding, self._now_ns())
+        device = self._device(gap, route)
+        place = ("" if route is None else route.text, device or self._node(name, gap))
+        self._records.add(name, gap, place, finding, self._now_ns(), is_of_node=not device)
 
     def remove(self, gap_id: int) -> None:
         """Forget a gap that was added without a name."""
         self._records.remove(b"", gap_id)
 
-    def _device(self, name: bytes, gap: Gap, route: Route[Any] | None) -> str:
-        """Return the device of a gap or, if it has none, the node that has published its events."""
+    def _device(self, gap: Gap, route: Route[Any] | None) -> str:
         device = split_key(gap.key)[0]
         if device is None and route is not None:
             device = self._inputs.given(route).addr.device_of(route.addr)
-        offset = self._offset.offset
-        if device is None and offset is not None and (known := offset.producers.get(name)) is not None:
-            # A consumer is a producer of its own, whichever node runs it.
-            device = known.name if known.writer == name[8:] else None
         return device or ""
+
+    def _node(self, name: bytes, gap: Gap) -> str:
+        """Return the node that has published the events of a gap, also behind other pipelines."""
+        if gap.root and gap.root != name[8:] and (root := self._name_of(gap.root)) != gap.root.hex():
+            return root
+        offset = self._offset.offset
+        known = None if offset is None else offset.producers.get(name)
+        # A consumer is a producer of its own, whichever node runs it.
+        return (known.name or "") if known is not None and known.writer == name[8:] else ""
 
     def _add_marks(self, outputs: Sequence[OutputBatch]) -> None:
         now_ns = self._now_ns()

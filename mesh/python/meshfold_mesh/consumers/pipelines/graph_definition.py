@@ -313,6 +313,7 @@ class GraphDefinition(TaskDefinition):
                 context.diagnostics.problems,
                 shares=producer_shares(context, spec.name, checkpoints),
                 repeats=ResultRepeats.of(context, spec, checkpoints, supersedes=head.is_recomputing),
+                name_of=context.log.name_of,
             )
         )
         context.me.apply_format_level(graph.graph)

@@ -86,6 +86,8 @@ class Rewind(msgspec.Struct, array_like=True):
         for source, seen in self.passed.sources.items():
             if (
                 seen.ranges
+                # Otherwise the task has never read an event of it, as when it could not decrypt them.
+                and (seen.last_hlc or seen.snapshot_ms)
                 and (address := addresses.get(source[:8])) is not None
                 and source[8:16] not in (TIMES, EARLIER_RUNS)
                 and not (

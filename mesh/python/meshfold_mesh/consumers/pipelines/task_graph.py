@@ -7,7 +7,7 @@ from __future__ import annotations
 import math
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from meshfold_core.durations import to_seconds
@@ -78,6 +78,7 @@ class TaskGraph:
     """A task in its graph, as of a commit.
 
     :param problems: the problems of its node
+    :param name_of: see `Directory.name_of`
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class TaskGraph:
         *,
         shares: ProducerShares | None = None,
         repeats: ResultRepeats | None = None,
+        name_of: Callable[[bytes], str] = bytes.hex,
     ) -> None:
         saved = checkpoints.state.joined() if has_run(checkpoints.state.parts) else {}
         self.spec = spec
@@ -188,6 +190,7 @@ class TaskGraph:
             offset=self.offset,
             rewind=rewind,
             backfill=self.backfill,
+            name_of=name_of,
             now_ns=lambda: clock.now()[0],
         )
         self.rebuild = RebuildGaps(

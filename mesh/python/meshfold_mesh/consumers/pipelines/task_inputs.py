@@ -32,7 +32,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold_mesh.consumers.dead_letter_accounts import DeadLetterAccounts
-from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
+from meshfold_mesh.consumers.dead_letters import TOO_LATE, DeadLetterRecord
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
@@ -67,9 +67,6 @@ FULL_S: Final = 0.2
 BATCHES_MAX: Final = 64
 EVENTS_MAX: Final = 256
 SPAN_NS: Final = 10**9
-TOO_LATE: Final = (
-    "it was redriven after its window had closed: `meshfold consumer rewind` recomputes the windows"
-)
 
 
 class _Redriven(NamedTuple):
@@ -372,7 +369,7 @@ class TaskInputs(ABC):
             if unread.needs_times(upcoming.batch) and not await unread.read_times(upcoming.batch):
                 self.live.begin_turn()
                 return None
-            unread.advance(upcoming.stream_offset)
+            unread.advance(upcoming.stream_offset, upcoming.batch)
         elif self.caught_up:
             unread.release()
         if not unread.reports:

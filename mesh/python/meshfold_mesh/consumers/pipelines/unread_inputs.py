@@ -7,9 +7,11 @@ The graph saves what it holds back, so a run that ends in between is continued b
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Container, Mapping
 from typing import Any, Final
 
+from meshfold_core.errors import DecodeError
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
@@ -28,7 +30,7 @@ from meshfold_mesh.log.reading.unread_events import (
 )
 from meshfold_mesh.protocol.gaps import time_text
 from meshfold_mesh.protocol.store import StreamOffset
-from meshfold_native import Report
+from meshfold_native import Report, report_gaps
 
 __all__ = ("UnreadInputs",)
 
@@ -177,9 +179,10 @@ class UnreadInputs:
         if self._events is not None:
             self._events.record(batch)
 
-    def advance(self, done: StreamOffset) -> None:
+    def advance(self, done: StreamOffset, upcoming: Batch) -> None:
         """Record that the entries up to one are done."""
-        if self._events is not None and not self.reports:
+        # The report that a gap is filled follows its events, whose results would be tainted without it.
+        if self._events is not None and not self.reports and not _fills_gap(upcoming):
             self.reports = self._events.advance(done)
             if self._events.is_over:
                 self.release()
@@ -206,3 +209,11 @@ class UnreadInputs:
         """Stop reading, unless other partitions share that."""
         if self._reading is not None and isinstance(self._reader, LogReader):
             self._reading.cancel()
+
+
+def _fills_gap(batch: Batch) -> bool:
+    with contextlib.suppress(DecodeError):
+        return (
+            batch.is_progress and bool(batch.meta) and any(gap.is_filled for gap in report_gaps(batch.meta))
+        )
+    return False
