@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,23 +17,31 @@ from typing import Any, Final
 
 from meshfold.mesh import Node
 from meshfold.testing import CommandFailed, SimulatedMesh
+from testing.tests.life.advice import AdviceFollower
 from testing.tests.life.consumer_commands import ConsumerCommands
 from testing.tests.life.gateway import Gateway
 from testing.tests.life.line_pc import LINE_PC, gateway_file, line_pc
 from testing.tests.life.model.delivery import not_stored
 from testing.tests.life.model.history import (
     AT_GATEWAY,
+    BALANCE,
     EVERYONE,
     FILE,
     FIRST_GATEWAY,
+    PIPELINE,
     QUEUE,
     SITE,
     SUMMARIES,
     TABLE,
+    TOTALS,
     ConsumerAction,
+    Finding,
     Period,
     Permission,
     PermissionChanged,
+    Row,
+    RowId,
+    Rows,
     StatusSeen,
     Trouble,
     WindowCounts,
@@ -42,7 +49,7 @@ from testing.tests.life.model.history import (
 from testing.tests.life.model.recovery import behind
 from testing.tests.life.model.violation import CATCH_UP_S, CLEAR_S
 from testing.tests.life.readers import head_office, office, visitor
-from testing.tests.life.records import COUNTS_WIDTH_NS, READINGS
+from testing.tests.life.records import COUNTS_WIDTH_NS, READINGS, results_of
 from testing.tests.life.rules import plant_rules
 from testing.tests.life.sizes import measure
 from testing.tests.life.worker import Worker
@@ -90,6 +97,9 @@ class Plant:
         self.other_site: SimulatedMesh | None = None
         self.gateway_file = mesh.root_key.with_name("line.toml")
         self.consumers = ConsumerCommands(mesh, self.world)
+        self.advice = AdviceFollower(mesh, self.history, self.consumers)
+        for name in (BALANCE, PIPELINE, SUMMARIES, TOTALS):
+            self.advice.readers[name] = partial(self._rows, name)
         #: the consumers that may have dead letters, with what the operator does about them after the round
         self.failing: dict[str, ConsumerAction] = {}
         self._chosen: set[str] = set()
@@ -367,19 +377,27 @@ class Plant:
         while not await self.look_at_status():
             if self.history.statuses[-1].asked_at > self.history.calm_since + CLEAR_S:
                 raise Stuck("status is not clean")
-            await self._accept_losses()
+            if self.history.store_damaged_at and self.history.statuses[-1].answered:
+                await self.advice.follow(self._may_be_lost)
             await self.mesh.advance(
                 min(pause_s, max(LOOK_S, self.history.calm_since + CLEAR_S - self.mesh.elapsed_s))
             )
             pause_s *= 2
 
-    async def _accept_losses(self) -> None:
-        """Accept the losses in the last status whose producer may be gone. Other readings must return."""
-        history = self.history
-        for line in history.statuses[-1].problems if history.store_damaged_at else ():
-            advice = re.search(r"`meshfold (route accept-loss (\S+) --yes)`", line)
-            if advice and (advice[2] != READINGS["first"].text or history.outbox_lost_at):
-                await self.mesh.command(advice[1], check=False)
+    def _may_be_lost(self, finding: Finding) -> bool:
+        """Return whether the store has lost events whose producer may be gone. Other readings must return."""
+        is_refilled = finding.subject == READINGS["first"].text and not self.history.outbox_lost_at
+        return finding.is_of_store and not is_refilled
+
+    async def _rows(self, consumer: str) -> Rows:
+        """Return the stored results of a pipeline."""
+        node = await self.mesh.until(lambda: self.mesh.node(OFFICE))
+        return {
+            RowId(consumer, str(event.value.reading), event.time): Row(
+                event.value.grams, "STATE_PARTIAL" in event.taints
+            )
+            for event in await node.history(results_of(consumer))
+        }
 
     def _behind(self) -> list[str]:
         self.history.now = self.mesh.elapsed_s

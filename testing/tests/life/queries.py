@@ -14,7 +14,7 @@ from testing.tests.life.records import READINGS, results_of
 
 async def query_the_store(plant: Plant) -> None:
     """Record each query of the office whose result differs from the stored readings."""
-    if (node := plant.mesh.node(OFFICE)) is None:
+    if (node := plant.mesh.node(OFFICE)) is None or not plant.history.readings:
         return
     dice = Random(f"queries {plant.mesh.seed}")
     route = READINGS[plant.world.releases[OFFICE].schema]

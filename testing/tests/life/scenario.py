@@ -122,13 +122,14 @@ async def _play(plan: Plan, plant: Plant) -> None:
     for sensor in plant.history.sensors.values():
         sensor.end = min(sensor.end, plant.mesh.elapsed_s)
     await plant.catch_up()
-    if plant.history.store_damaged_at:
+    if plant.history.store_damaged_at and plant.history.readings:
         await plant.look_at_store()
     for repetition in range(QUIET_MEASURES):
         await plant.mesh.advance(QUIET_S if repetition else 0)
         await plant.measure("quiet seconds", quiet=True)
         if repetition >= REPETITIONS and not growing(plant.history.sizes["quiet seconds"]):
             break
+    await plant.advice.follow_all()
     await plant.recover()
     plant.history.miscounts += miscounts(plant.mesh, plant.voters)
     await query_the_store(plant)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).parents[3]
 #: It takes about 20 s of CPU time, and others up to 100 s. `make soak` runs many more.
-SEED: Final = 8
+SEED: Final = 117
 #: It has a link, which compresses encrypted bytes. So its digest shows any that are not from the seed.
 REPEATED_SEED: Final = 3
 
@@ -52,6 +52,11 @@ def test_revisions_reach_sites_that_fail() -> None:
 
 def test_clean_stops_repeat_no_call_of_a_handler() -> None:
     check(Life(1, actions=("handlers_publish_during_clean_stops",)))
+
+
+@pytest.mark.seeds([11], new=60)
+def test_the_advice_of_status_repairs_or_explains_every_bill(seed: int) -> None:
+    check(Life(seed, actions=("meters_are_billed_despite_incidents",)))
 
 
 @pytest.mark.soak("three years for each seed; CI runs shorter lives")

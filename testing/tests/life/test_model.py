@@ -19,22 +19,30 @@ from testing.tests.life.model.history import (
     SUMMARIES,
     TABLE,
     TOTALS,
+    Advice,
     Audit,
+    Billing,
     Command,
     Crash,
     DeadLetter,
     Failed,
+    Finding,
     Handled,
     History,
     Led,
     Limit,
+    Loss,
+    Metered,
     Period,
     PermissionChanged,
     Read,
     Reading,
     RouteWithdrawn,
+    Row,
+    RowId,
     SlowConnection,
     StatusSeen,
+    Table,
     TaskSeen,
     Trouble,
     WindowCounts,
@@ -76,7 +84,41 @@ def valid_history() -> History:
     history.sizes = {"days": [{"files": size} for size in (1, 2, 3, 3)]}
     updates = {"first": WindowUpdate("all", 9, 1, False), "last": WindowUpdate("all", 9, 2, True)}
     history.windows["counts"] = WindowCounts(10, [("all", 0), ("all", 9), ("all", 10)], updates, due_ns=15)
+    add_bills(history)
     return history
+
+
+REWIND = Finding("bills", "a is late", "", "consumer rewind bills", "rewind", "a")
+ACCEPT = Finding("bills", "b is retired", "", "consumer accept-loss bills", "accept-loss", "b")
+OF_A, OF_B, LATER_OF_B = RowId("bills", "a", 0), RowId("bills", "b", 0), RowId("bills", "b", 10)
+
+
+def add_bills(history: History) -> None:
+    """A rewind applies the corrected price of the meter `a`, and the loss of a reading of `b` is accepted."""
+    rows = {OF_A: Row(6, False), OF_B: Row(1, True), LATER_OF_B: Row(4, False)}
+    history.billing = Billing(
+        ("bills",),
+        {"bills": Table(10, is_by_meter=True)},
+        may_lose=True,
+        suspects={"a", "b"},
+        readings=[Metered("a", 1, 2), Metered("b", 1, 1), Metered("b", 2, 1), Metered("b", 11, 4)],
+        prices=[Metered("a", 0, 5), Metered("a", 0, 3), Metered("a", 2, 7)],
+        due_ns=20,
+        outcomes=[dict(rows), dict(rows)],
+    )
+    history.advice = [
+        Advice(REWIND, "", (ACCEPT,), rows | {OF_A: Row(10, False)}, rows),
+        Advice(ACCEPT, "", (), rows, rows, (Loss("bills", "b", 2, 9),)),
+    ]
+
+
+def bills(history: History) -> Billing:
+    assert history.billing is not None
+    return history.billing
+
+
+def change_advice(history: History, index: int, **fields: object) -> None:
+    history.advice[index] = history.advice[index]._replace(**fields)  # type: ignore[arg-type] # any field
 
 
 def change(history: History, consumer: str, number: int, /, **fields: object) -> None:
@@ -233,6 +275,17 @@ SPOILERS: dict[str, Callable[[History], object]] = {
         last=WindowUpdate("all", 9, 2, True, ("STATE_PARTIAL",))
     ),
     "dropped as late: counts": lambda history: setattr(history.windows["counts"], "late", 1),
+    "advice did not help: bills": lambda history: change_advice(history, 0, remaining=(REWIND,)),
+    "useless rewind: bills": lambda history: change_advice(history, 0, before=history.advice[0].after),
+    "finding remains: bills": lambda history: history.unresolved.append(ACCEPT),
+    "finding returned: bills": lambda history: bills(history).after_rewind.append(ACCEPT),
+    "unexplained row: bills": lambda history: bills(history).outcomes[0].update({OF_A: Row(10, False)}),
+    "unexplained row: bills, missing": lambda history: bills(history).outcomes[1].pop(LATER_OF_B),
+    "unexplained mark: bills": lambda history: bills(history).outcomes[1].update({OF_A: Row(6, True)}),
+    "unexplained mark: bills, not accepted": lambda history: change_advice(history, 1, accepted=()),
+    "mark removed: bills": lambda history: bills(history).outcomes[1].update({OF_B: Row(1, False)}),
+    "needless loss: bills": lambda history: setattr(bills(history), "may_lose", False),
+    "wrong device: bills": lambda history: bills(history).suspects.remove("a"),
     "crash: plant": lambda history: history.crashes.append(Crash(50, "gw", "a task died")),
     "not working again: setpoint": lambda history: history.writes.pop(),
     "keeps growing: files": lambda history: history.sizes["days"][-1].update(files=4),

@@ -8,6 +8,7 @@ from random import Random
 from typing import Final
 
 from testing.tests.life.actions import (
+    billing,
     clean_stops,
     consumers,
     faults,
@@ -61,6 +62,7 @@ _SHORT_STORE: Final = only(TABLE, SUMMARIES, release=Release(retention_events=20
 _COUNTING: Final = replace(only(SUMMARIES, workers=2, release=Release(has_counts=True)), gateways=2)
 #: A longer grace period gives longer logins, so that months pass in fewer steps.
 _FOR_MONTHS: Final = only(TABLE, grace="7d")
+_WITHOUT_GATEWAYS: Final = replace(only(grace="30d"), gateways=0)
 _WITH_VOTERS_AND_CONSUMERS: Final = replace(only(TABLE, SUMMARIES, grace="7d"), voters=3)
 
 _TABLE: Final = (
@@ -130,6 +132,7 @@ _TABLE: Final = (
     Action(handlers.new_limit, needs=(SUMMARIES,)),
     Action(handlers.producer_restarts_often),
     Action(handlers.producer_restarts_for_ever, 0.5, layout=only(TABLE)),
+    Action(billing.meters_are_billed_despite_incidents, 12, layout=_WITHOUT_GATEWAYS),
     # Versions
     Action(versions.new_version, needs=(SUMMARIES,)),
     Action(versions.rollback, needs=(SUMMARIES,)),

@@ -121,6 +121,8 @@ class Command:
     is_confirmed: bool = False
     #: the event time of a rewind
     time_ns: int = 0
+    #: whether `status` has suggested it
+    is_advised: bool = False
 
 
 class TaskSeen(NamedTuple):
@@ -350,6 +352,100 @@ class Sales:
     receipts: list[int] = field(default_factory=list[int])
 
 
+class Finding(NamedTuple):
+    """What `meshfold status` says about gaps, a loss or dead letters."""
+
+    #: a consumer, or a route
+    subject: str
+    text: str
+    fix: str
+    #: the command in `fix`, and its verb
+    command: str
+    verb: str
+    #: the device that a finding about gaps names, which is empty if it names none
+    device: str | None = None
+
+    @property
+    def is_of_store(self) -> bool:
+        return self.command.startswith("route ")
+
+
+class RowId(NamedTuple):
+    #: the consumer that has computed it
+    table: str
+    key: str
+    start_ns: int
+
+
+class Row(NamedTuple):
+    """A final result, and whether it is tainted as partial."""
+
+    value: int
+    is_marked: bool
+
+
+Rows = dict[RowId, Row]
+
+
+class Loss(NamedTuple):
+    """A gap that `consumer show` has listed. An empty device stands for all."""
+
+    consumer: str
+    device: str
+    since_ns: int
+    until_ns: int | None
+
+
+class Advice(NamedTuple):
+    """The operator has run the command of a finding."""
+
+    finding: Finding
+    output: str
+    #: the findings when that one was gone, or should have been
+    remaining: tuple[Finding, ...] = ()
+    #: the rows of its consumer, if the operator can read them
+    before: Rows | None = None
+    after: Rows | None = None
+    accepted: tuple[Loss, ...] = ()
+
+
+class Metered(NamedTuple):
+    """A reading of a meter, or its price from a time on."""
+
+    meter: str
+    time_ns: int
+    value: int
+
+
+class Table(NamedTuple):
+    """What a consumer sums up, and the consumers that its input passes."""
+
+    width_ns: int
+    upstream: tuple[str, ...] = ()
+    is_by_meter: bool = False
+
+
+@dataclass
+class Billing:
+    """A fleet of meters, and the sums of their readings times their prices."""
+
+    consumers: tuple[str, ...]
+    tables: dict[str, Table]
+    #: whether a reading may be gone for good
+    may_lose: bool = False
+    #: the devices that a finding may name. Empty: an incident has concerned them all
+    suspects: set[str] = field(default_factory=set[str])
+    readings: list[Metered] = field(default_factory=list[Metered])
+    prices: list[Metered] = field(default_factory=list[Metered])
+    #: the consumers of which `status` says for good that their checkpoints were lost
+    reset: set[str] = field(default_factory=set[str])
+    #: the windows that end by this event time must be final
+    due_ns: int = 0
+    #: the rows after all advice was followed, and after a further rewind of everything
+    outcomes: list[Rows] = field(default_factory=list[Rows])
+    after_rewind: list[Finding] = field(default_factory=list[Finding])
+
+
 @dataclass
 class History:
     #: the time up to which it was recorded
@@ -393,6 +489,10 @@ class History:
     leads: list[Led] = field(default_factory=list)
     writes: list[Written] = field(default_factory=list)
     statuses: list[StatusSeen] = field(default_factory=list)
+    advice: list[Advice] = field(default_factory=list[Advice])
+    #: the findings that were left when the operator gave up
+    unresolved: list[Finding] = field(default_factory=list[Finding])
+    billing: Billing | None = None
     #: by handler
     sales: dict[str, Sales] = field(default_factory=dict[str, Sales])
     wrong_queries: list[str] = field(default_factory=list[str])

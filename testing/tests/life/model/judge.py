@@ -1,7 +1,8 @@
-"""The model: judges a `History` by nine properties. It imports nothing of Meshfold, and knows no action."""
+"""The model: judges a `History` by ten properties. It imports nothing of Meshfold, and knows no action."""
 
 from __future__ import annotations
 
+from testing.tests.life.model.advice import check_advice
 from testing.tests.life.model.audits import check_audits
 from testing.tests.life.model.clean_stops import check_clean_stops
 from testing.tests.life.model.delivery import check_delivery
@@ -28,6 +29,7 @@ CHECKS = (
     check_audits,
     check_isolation,
     check_clean_stops,
+    check_advice,
 )
 
 

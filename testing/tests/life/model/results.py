@@ -65,6 +65,8 @@ def _check_recomputed(history: History, consumer: str, rows: list[Handled]) -> I
     grams = {row.reading: row.grams for row in first}
     # Own readings and those in a refilled store can be replayed in another order.
     has_same_order = consumer != PIPELINE and not history.store_damaged_at
+    # A rewind that `status` suggests is meant to change results.
+    has_same_order = has_same_order and not any(rewind.is_advised for rewind in rewinds)
     again = [row for row in rows if row.is_recomputed]
     for row in again:
         if all(row.time_ns < rewind.time_ns for rewind in rewinds):
