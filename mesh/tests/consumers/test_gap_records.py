@@ -87,3 +87,14 @@ def test_the_gap_of_a_node_can_taint_the_result_of_any_device() -> None:
     records.add(b"counts", Gap("lost", 10, 20, id=1, is_filled=True), place, "missing", 50, is_of_node=True)
     records.drop_harmless()
     assert states(records) == ["filled"]
+
+
+def test_an_accepted_gap_stays_accepted_if_a_rewind_finds_its_end_later() -> None:
+    records = GapRecords()
+    records.add(b"costs", Gap("offline", 10, 20, id=1), PLACE, "missing", 30)
+    assert records.accept(lambda _: True)
+    records.recompute(0)
+    records.add(b"costs", Gap("offline", 10, None, id=1), PLACE, "repeated", 50)
+    assert states(records) == ["open"]
+    records.add(b"costs", Gap("offline", 10, 20, id=1), PLACE, "repeated", 50)
+    assert states(records) == []

@@ -129,6 +129,9 @@ class GapRecords(msgspec.Struct, array_like=True):
         is_filled = gap.is_filled or finding == "stored"
         was_accepted = known is not None and known.state == "accepted" and until_ns <= known.until_ns
         if finding == "repeated":
+            if known is not None and known.state == "accepted" and not was_accepted:
+                # A replay may find a gap without an end first, and its end later.
+                self.records[name + b" accepted"] = known
             was_accepted = was_accepted or any(own.covers(record) for own in self._in_state("accepted"))
         elif known is None:
             # A rewind upstream repeats its gaps with new ids, before this task is rewound, if at all.
