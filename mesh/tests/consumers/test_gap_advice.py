@@ -214,3 +214,17 @@ def test_a_rewind_does_not_miss_superseded_input_that_it_could_never_read() -> N
         assert "rebuilt" not in (await mesh.command("consumer show totals")).out
 
     simulate(scenario, rules=RULES, grace="30d")
+
+
+def test_a_consumer_of_many_devices_has_no_lag_after_a_refill() -> None:
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, site = await mesh.start(billing(), "site-1")
+        for number in range(4):
+            if number == 2:
+                mesh.wipe_broker()
+            await site.publish(KWH.of(site.name), 10, until="broker")
+            await mesh.advance(2)
+        await mesh.advance(10)
+        assert [row["lag"] for row in (await mesh.command("consumer ls --json")).json["consumers"]] == [0]
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")

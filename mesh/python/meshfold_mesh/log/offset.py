@@ -422,6 +422,9 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         addresses = [route.addr]
         passed = self.passed.get(route.address)
         if route.placeholders:
+            # The count of a match is unknown after the store has lost events.
+            if any(route.addr.covers(parse_address(text)) for text in self.first_keys.keys() - self.passed):
+                return None
             addresses = list(filter(route.addr.covers, map(parse_address, self.passed)))
             passed = _sum_of([self.passed[address.text] for address in addresses])
         tags = {address.tag for address in addresses}
