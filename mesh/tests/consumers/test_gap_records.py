@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshfold_mesh.consumers.gap_records import RECORDS_MAX, GapRecords
+from meshfold_mesh.consumers.gap_records import RECORDS_MAX, Finding, GapRecords
 from meshfold_native import Gap
 
 PLACE = ("fleet/flow/costs", "truck-2")
@@ -72,6 +73,7 @@ def test_merged_records_cover_every_gap_that_is_not_accepted(devices: int, accep
 def test_an_accepted_gap_stays_accepted_if_a_rewind_upstream_gives_it_another_id() -> None:
     records = GapRecords()
     records.add(b"costs", Gap("lost", 10, 20, id=1), PLACE, "missing", 30)
+    records.add(b"costs", Gap("lost", 10, 20, id=1), (PLACE[0], ""), "missing", 40)
     assert records.accept(lambda _: True)
     records.add(b"costs", Gap("lost", 10, 20, id=2), PLACE, "missing", 50)
     assert states(records) == []
@@ -89,12 +91,13 @@ def test_the_gap_of_a_node_can_taint_the_result_of_any_device() -> None:
     assert states(records) == ["filled"]
 
 
-def test_an_accepted_gap_stays_accepted_if_a_rewind_finds_its_end_later() -> None:
+@pytest.mark.parametrize("finding", ["repeated", "missing"], ids=["here", "upstream"])
+def test_an_accepted_gap_stays_accepted_if_a_rewind_finds_its_end_later(finding: Finding) -> None:
     records = GapRecords()
     records.add(b"costs", Gap("offline", 10, 20, id=1), PLACE, "missing", 30)
     assert records.accept(lambda _: True)
     records.recompute(0)
-    records.add(b"costs", Gap("offline", 10, None, id=1), PLACE, "repeated", 50)
+    records.add(b"costs", Gap("offline", 10, None, id=1), PLACE, finding, 50)
     assert states(records) == ["open"]
-    records.add(b"costs", Gap("offline", 10, 20, id=1), PLACE, "repeated", 50)
+    records.add(b"costs", Gap("offline", 10, 20, id=1), PLACE, finding, 50)
     assert states(records) == []

@@ -124,16 +124,20 @@ class GapRecords(msgspec.Struct, array_like=True):
         if known is not None:
             record.since_ns = min(record.since_ns, known.since_ns)
             record.marked_ns = known.marked_ns
+            if not record.device:
+                # A pipeline upstream repeats its gaps after a restart, without their producers.
+                record.device = known.device
+                record.is_of_node = known.is_of_node
         if finding == "stored":
             record.marked_ns = now_ns
         is_filled = gap.is_filled or finding == "stored"
         was_accepted = known is not None and known.state == "accepted" and until_ns <= known.until_ns
+        if known is not None and known.state == "accepted" and not was_accepted:
+            # A replay, here or upstream, may find a gap without an end first, and its end later.
+            self.records[name + b" accepted"] = known
         if finding == "repeated":
-            if known is not None and known.state == "accepted" and not was_accepted:
-                # A replay may find a gap without an end first, and its end later.
-                self.records[name + b" accepted"] = known
             was_accepted = was_accepted or any(own.covers(record) for own in self._in_state("accepted"))
-        elif known is None:
+        elif not was_accepted:
             # A rewind upstream repeats its gaps with new ids, before this task is rewound, if at all.
             was_accepted = any(record.repeats(own) for own in self._in_state("accepted"))
         if is_filled and not (finding == "repeated" and record.marked_ns):
