@@ -84,7 +84,7 @@ def test_a_late_event_of_a_shared_key_names_its_device_and_a_rewind_counts_it() 
         assert ["the consumer totals has gaps" in text for text in finding.consequences] == [True]
         assert "\n  as a result, centre: the consumer totals" in (await mesh.command("status")).out
         assert "  filled gap of site-2 in" in (await mesh.command("consumer show bills")).out
-        assert "  open gap in" in (await mesh.command("consumer show totals")).out
+        assert "  open gap of site-2 in" in (await mesh.command("consumer show totals")).out
         assert await follow(mesh, finding) == "rewind"
         assert not await findings(mesh)
         assert await rows(mesh, TOTALS) == [65]
@@ -224,7 +224,8 @@ def test_a_consumer_of_many_devices_has_no_lag_after_a_refill() -> None:
                 mesh.wipe_broker()
             await site.publish(KWH.of(site.name), 10, until="broker")
             await mesh.advance(2)
-        await mesh.advance(10)
+        await mesh.restart("centre")
+        await mesh.advance(5)
         assert [row["lag"] for row in (await mesh.command("consumer ls --json")).json["consumers"]] == [0]
 
     simulate(scenario, rules=MAY_REPLAY, grace="30d")

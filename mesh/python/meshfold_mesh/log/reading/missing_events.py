@@ -98,7 +98,8 @@ class MissingEvents:
         self._discard_purged()
         for route in self.routes_in(following):
             state = following.routes.get(route.address)
-            if not is_new and route.address not in self._singles:
+            # A match that it has read, and has no count for, was counted before a loss of the store.
+            if not is_new and route.address not in self._singles and route.address not in offset.first_keys:
                 offset.passed.setdefault(route.address, _NOTHING_PASSED)
             if is_new and route.address not in offset.passed:
                 if state is None:
