@@ -35,8 +35,8 @@ MIB = 2**20
 #: The caller gets the errors of the first two. nats-py logs that of its reading task,
 #: and reconnects when its pings time out.
 EXEMPT = ("answering a request", ": closing", "Client._read_loop")
-#: These tasks make one request, so whether the test finds one depends on the speed of the machine. An error is
-#: raised in the task that waits for it, or is logged and ends only its pull consumer or lease.
+#: These tasks make one request, so whether the test finds one depends on the speed of the machine. An error
+#: is raised in the task that waits for it, or is logged and ends only its pull consumer or lease.
 REQUESTS = (
     "ClockCheck._recent_offset",
     "PolicySigning._sign_next",
