@@ -231,3 +231,52 @@ def test_a_consumer_of_many_devices_has_no_lag_after_a_refill() -> None:
         assert [row["lag"] for row in (await mesh.command("consumer ls --json")).json["consumers"]] == [0]
 
     simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
+def test_late_events_for_the_results_of_a_replaced_node_stay_reported_after_a_rewind() -> None:
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, site = await mesh.start(billing(), "site-1")
+        times_ns: list[int] = []
+        async for hour in hours(mesh, range(5)):
+            if hour == 2:
+                await mesh.replace("centre")
+            times_ns.append(time.time_ns())
+            await site.publish(KWH.of(site.name), 10, time=times_ns[-1], until="broker")
+        for hour in (0, 3):
+            await site.publish(KWH.of(site.name), 5, time=times_ns[hour], until="broker")
+        assert await follow(mesh, (await findings(mesh))[0]) == "rewind"
+        (finding,) = await findings(mesh)
+        assert await rows(mesh, BILLS) == [10, 10, 10, 15]
+        assert "the node that it has replaced" in finding.text
+        assert await follow(mesh, finding) == "accept-loss"
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
+def test_a_rewind_of_a_window_counts_an_event_that_was_redriven_too_late_upstream() -> None:
+    limit = 100
+
+    def checked(value: int) -> int:
+        if value > limit:
+            raise ValueError("out of range")
+        return value
+
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(KWH).map(checked).into(CHECKED, name="check", retry=mf.Retry(0))
+        node.pipe(CHECKED).tumbling_window("1h", aggregate=mf.sum_(), idle="5s").into(BILLS, name="bills")
+
+    async def scenario(mesh: SimulatedMesh) -> None:
+        nonlocal limit
+        mesh.allow_failures("out of range")
+        _, site = await mesh.start(("centre", centre), "site-1")
+        first_ns = time.time_ns() - 10 * HOUR
+        for hour, value in enumerate((1, 500, 3, 4)):
+            await site.publish(KWH.of(site.name), value, time=first_ns + hour * HOUR, until="broker")
+        await mesh.advance(20)
+        limit = 1000
+        await mesh.command("consumer redrive check")
+        assert await follow(mesh, (await findings(mesh))[0]) == "rewind"
+        assert not await findings(mesh)
+        assert await rows(mesh, BILLS) == [1, 500, 3]
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")

@@ -115,7 +115,7 @@ async def test_the_rewind_that_status_names_applies_a_corrected_and_a_late_price
             await plant.source.publish(NUMBERS, 1, key=key, until="broker")
     await plant.mesh.skip("70m")
     (warning,) = await findings(plant)
-    assert "a version of a table came after" in warning
+    assert "a row of a table came late" in warning
     assert await results(plant) == {"wrong": "tainted", "right": 6, "late": "tainted"}
     (command,) = re.findall("`meshfold (consumer rewind .*?)`", warning)
     await plant.mesh.command(f"{command} --yes")

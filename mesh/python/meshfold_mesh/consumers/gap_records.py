@@ -21,15 +21,15 @@ from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.protocol.gaps import DENIED, ROWS_MAX, GapRow, TaskGaps
 from meshfold_native import Gap
 
-__all__ = ("Finding", "GapRecords", "GapRecordsOfLevel3")
+__all__ = ("LATE", "Finding", "GapRecords", "GapRecordsOfLevel3")
 
 #: Beyond so many records, the older half is merged.
 RECORDS_MAX: Final = ROWS_MAX
 #: What precedes a start is no fault, and a tainted result has another gap as its cause.
 _UNREPORTED: Final = ("before_start", "tainted")
 _KEPT: Final = "kept"
-#: The time of the last tainted result is recorded with this precision.
-_MARKED_NS: Final = 60 * 10**9
+#: A stage finds these gaps when it gets the events, too late for their results.
+LATE: Final = ("late", "late_version")
 
 #: `stored`: the task has read the events, but too late for their results. `missing`: it has not got them.
 #: `repeated`: a rewind, here or upstream, has found the gap in events that the task had already read.
@@ -59,6 +59,18 @@ class _Record(msgspec.Struct, array_like=True):
     marked_ns: int = 0
     #: whether `device` names a node, whose events may be of any device
     is_of_node: bool = False
+    #: the event time of its newest tainted result, if it has one
+    result_ns: int | None = None
+
+    @property
+    def can_be_marked(self) -> bool:
+        """Whether a further tainted result may be due to it."""
+        return not self.marked_ns or self.state == "open"
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the task has read its events, but too late for their results."""
+        return self.state == "filled" and self.cause in LATE
 
     def include(self, other: _Record) -> None:
         """Extend it to another record of the same cause and state."""
@@ -69,6 +81,24 @@ class _Record(msgspec.Struct, array_like=True):
         self.until_ns = max(self.until_ns, other.until_ns)
         self.seen_ns = max(self.seen_ns, other.seen_ns)
         self.marked_ns = max(self.marked_ns, other.marked_ns)
+        self.result_ns = self.result_ns and other.result_ns and max(self.result_ns, other.result_ns)
+
+    def continue_from(self, known: _Record) -> None:
+        """Take over what an earlier record of the same gap knows."""
+        self.since_ns = min(self.since_ns, known.since_ns)
+        self.marked_ns = known.marked_ns
+        self.result_ns = known.result_ns
+        if self.cause == "dead_letter":
+            self.seen_ns = known.seen_ns
+        if not self.device:
+            # A pipeline upstream repeats its gaps after a restart, without their producers.
+            self.device = known.device
+            self.is_of_node = known.is_of_node
+
+    def applies_to(self, device: str) -> bool:
+        """Return whether a result of a device, or one without any, may lack its events."""
+        is_nested = f"{device}/".startswith(f"{self.device}/") or self.device.startswith(f"{device}/")
+        return is_nested or self.is_of_node or not (device and self.device)
 
     def covers(self, other: _Record) -> bool:
         """Return whether it has the place and the end of another record.
@@ -122,14 +152,9 @@ class GapRecords(msgspec.Struct, array_like=True):
             gap.cause, *place, max(0, gap.since_ns or 0), until_ns, now_ns, is_of_node=is_of_node
         )
         if known is not None:
-            record.since_ns = min(record.since_ns, known.since_ns)
-            record.marked_ns = known.marked_ns
-            if not record.device:
-                # A pipeline upstream repeats its gaps after a restart, without their producers.
-                record.device = known.device
-                record.is_of_node = known.is_of_node
+            record.continue_from(known)
         if finding == "stored":
-            record.marked_ns = now_ns
+            record.marked_ns = self._stored_ns(record)
         is_filled = gap.is_filled or finding == "stored"
         was_accepted = known is not None and known.state == "accepted" and until_ns <= known.until_ns
         if known is not None and known.state == "accepted" and not was_accepted:
@@ -147,6 +172,12 @@ class GapRecords(msgspec.Struct, array_like=True):
         self.records[name] = record
         self._merge()
 
+    def _stored_ns(self, late: _Record) -> int:
+        """Return when a late event was stored. One that is redriven is as old as its dead letter."""
+        letters = (own for own in self.records.values() if own.cause == "dead_letter")
+        same = (own for own in letters if (own.route, own.until_ns) == (late.route, late.until_ns))
+        return min((own.seen_ns for own in same), default=late.seen_ns)
+
     def remove(self, name: bytes, gap_id: int) -> None:
         """Forget a gap that affects no result."""
         self.records.pop(name + gap_id.to_bytes(8), None)
@@ -154,23 +185,17 @@ class GapRecords(msgspec.Struct, array_like=True):
     def _in_state(self, state: str) -> list[_Record]:
         return [own for own in self.records.values() if own.state == state]
 
-    def awaits_marks(self, now_ns: int) -> bool:
-        """Return whether `add_mark` can have an effect."""
-        return any(self._can_mark(own, now_ns) for own in self.records.values())
-
-    @staticmethod
-    def _can_mark(record: _Record, now_ns: int) -> bool:
-        return not record.marked_ns or (record.state == "open" and record.marked_ns < now_ns - _MARKED_NS)
+    @property
+    def awaits_marks(self) -> bool:
+        """Whether `add_mark` can have an effect."""
+        return any(own.can_be_marked for own in self.records.values())
 
     def add_mark(self, device: str, time_ns: int, now_ns: int) -> None:
         """Record a final result that is tainted `STATE_PARTIAL`."""
         for own in self.records.values():
-            has_device = f"{device}/".startswith(f"{own.device}/") or own.device.startswith(f"{device}/")
-            applies = own.since_ns <= time_ns and (
-                has_device or own.is_of_node or not (device and own.device)
-            )
-            if applies and self._can_mark(own, now_ns):
+            if own.since_ns <= time_ns and own.applies_to(device) and own.can_be_marked:
                 own.marked_ns = now_ns
+                own.result_ns = max(time_ns, own.result_ns or time_ns)
 
     def drop_harmless(self) -> None:
         """Forget the gaps that were filled before a result lacked their events."""
@@ -211,21 +236,25 @@ class GapRecords(msgspec.Struct, array_like=True):
                     merged = self.records[name] = record
                 merged.include(record)
 
-    def recompute(self, since_ns: int) -> None:
-        """Record that the results from an event time on are computed again. The replay finds what remains."""
+    def recompute(self, since_ns: int, *, has_predecessors: bool = False) -> None:
+        """Record that the results from an event time on are computed again. The replay finds what remains.
+
+        :param has_predecessors: late events then stay until `keep_result` or `remove_late`
+        """
         for name, record in list(self.records.items()):
-            if record.state == "accepted":
+            is_pending = has_predecessors and record.is_late and record.since_ns >= since_ns
+            if record.state == "accepted" or is_pending:
                 continue
             if record.since_ns >= since_ns or record.cause == DENIED:
                 del self.records[name]
             record.until_ns = min(record.until_ns, since_ns - 1)
 
-    def keep_late(self, since_ns: int, expired_ns: int) -> list[tuple[int, int]]:
-        """Record that a rewind keeps the results of the remaining gaps, and return the times of late events.
+    def keep_late(self, since_ns: int, until_ns: int, expired_ns: int) -> list[tuple[int, int]]:
+        """Record that a rewind keeps the results between two times, and return the times of late events.
 
         It can still publish their windows that have no result, unless they have expired, too.
         """
-        remaining = [own for own in self._in_state("filled") if own.until_ns >= since_ns]
+        remaining = [own for own in self._in_state("filled") if since_ns <= own.until_ns < until_ns]
         late = [own for own in remaining if own.cause == "late"]
         for record in remaining:
             if record.cause != "late" or record.seen_ns <= expired_ns:
@@ -236,9 +265,20 @@ class GapRecords(msgspec.Struct, array_like=True):
     def remove_late(self, since_ns: int, until_ns: int) -> None:
         """Stop reporting the late events from one time to before another."""
         for name, own in list(self.records.items()):
-            is_late = own.cause == "late" and own.state == "filled"
-            if is_late and since_ns <= own.since_ns and own.until_ns < until_ns:
+            if own.is_late and since_ns <= own.since_ns and own.until_ns < until_ns:
                 del self.records[name]
+
+    def keep_result(self, device: str, first_ns: int, last_ns: int) -> None:
+        """Record that a rewind cannot replace the result of a window, because a predecessor has stored it."""
+        for own in self.records.values():
+            if (
+                own.is_late
+                and own.since_ns <= last_ns
+                and first_ns <= own.until_ns
+                and own.applies_to(device)
+            ):
+                own.cause = "predecessor"
+                own.state = "open"
 
     def add_kept(self, route: str, device: str, times_ns: tuple[int, int], now_ns: int) -> None:
         """Record a window on an output that a rewind could not correct."""
@@ -273,13 +313,15 @@ class GapRecords(msgspec.Struct, array_like=True):
         """Return what is to be reported, if anything.
 
         :param expired_ns: the results from before this time have expired
-        :param input_expired_ns: and the input that was stored before this time
+        :param input_expired_ns: and the input that was stored before this time; 0 if none has
         :param lookahead_ns: by how much a result can be earlier than an event that it depends on
         """
         merged: dict[tuple[object, ...], _Record] = {}
         for own in self.records.values():
             if own.state != "accepted" and max(own.seen_ns, own.until_ns) > expired_ns:
-                is_filled = own.state == "filled" and own.marked_ns > input_expired_ns
+                # A rewind keeps the results from before the retained input.
+                needed_ns = min(own.marked_ns, own.result_ns or own.marked_ns)
+                is_filled = own.state == "filled" and needed_ns > input_expired_ns
                 shown = structs.replace(own, state="filled" if is_filled else "open")
                 merged.setdefault((own.cause, is_filled, own.route, own.device), shown).include(shown)
         rows = [

@@ -332,14 +332,16 @@ class TaskRunner(ABC):
         """Return the gaps that `meshfold status` reports."""
         definition = self.definition
         stored = [route for route in definition.outputs if route.has_history] or definition.inputs
-        expired_ns = _expired_ns(stored, now_ns)
+        expired_ns = min((_expired_ns(route, now_ns) for route in stored), default=now_ns)
         records = self.commands.gaps
         has_missed = (
             records.missed(self.counters) > 0
             and self.counters.get(LOSS_TIMES["missed"], 0) * 10**9 > expired_ns
         )
         ahead_ns = self.lookahead_ns() if records.records else 0
-        input_expired_ns = _expired_ns(definition.inputs, now_ns)
+        input_expired_ns = max((_expired_ns(route, now_ns) for route in definition.inputs), default=0)
+        if records.records and input_expired_ns < self.saved_offset().began_ns:
+            input_expired_ns = 0
         return records.summary(expired_ns, input_expired_ns, has_missed=has_missed, lookahead_ns=ahead_ns)
 
     def accept_gaps(self, route: Address | None, now_ns: int) -> bool:
@@ -381,10 +383,9 @@ class TaskRunner(ABC):
         """See `Accounts.ended`."""
 
 
-def _expired_ns(routes: Sequence[Route[Any]], now_ns: int) -> int:
-    """Return the time before which the stored events of all these routes have expired."""
-    ages_s = [ShareOptions.of(route).retention.age_s or math.inf for route in routes]
-    return int(max(0, now_ns - max(ages_s, default=0) * 10**9))
+def _expired_ns(route: Route[Any], now_ns: int) -> int:
+    """Return the time before which the stored events of a route have expired."""
+    return int(max(0, now_ns - (ShareOptions.of(route).retention.age_s or math.inf) * 10**9))
 
 
 def producer_shares(context: RunContext, name: TaskName, checkpoints: Checkpoints) -> ProducerShares:

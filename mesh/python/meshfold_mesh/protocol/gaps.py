@@ -32,7 +32,7 @@ _CAUSES: Final = {
     "lost": "events expired, were lost or were skipped before it read them",
     DENIED: "events were stored before its node was permitted to read them",
     "late": "events were dropped as late, after their results were final",
-    "late_version": "a version of a table came after events that it may apply to",
+    "late_version": "a row of a table came late, after the events that were looked up in it",
     "dead_letter": "events became dead letters",
     "dropped": "a stage dropped events without a table row, or beyond `items_max`",
     "state_limit": "results stopped waiting at the limit of `state_bytes` or `keys_max`",
@@ -43,6 +43,7 @@ _CAUSES: Final = {
     "behind": "the event times of a producer were further behind than results wait",
     "retired": "a producer was retired, and may have had events left to send",
     "kept": "a rewind could not correct results, because some of their input has expired",
+    "predecessor": "events came late for results of the node that it has replaced, which no rewind corrects",
     "rebuild": "a state was rebuilt without some of its input",
 }
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.registry import Taint
@@ -11,7 +11,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.consumers.gap_records import Finding, GapRecords
+from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
@@ -19,9 +19,6 @@ from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import Gap, accept_gaps, batch_events, first_partial, known_routes, split_key, take_gaps
 
 __all__ = ("GapRecorder",)
-
-#: A stage finds these gaps when it gets the events, too late for their results.
-_LATE: Final = ("late", "late_version")
 
 
 class GapRecorder:
@@ -69,7 +66,7 @@ class GapRecorder:
             # Otherwise a pipeline upstream has dropped the events, so they are not in the input.
             is_own = gap.root == producer
             if is_published and not (keeps_late and is_own and gap.cause == "late"):
-                is_stored = is_own and gap.cause in _LATE and tag not in live
+                is_stored = is_own and gap.cause in LATE and tag not in live
                 self.add(tag + producer, gap, routes.get(tag), is_stored=is_stored)
         self._add_marks(outputs)
         self._records.drop_harmless()
@@ -108,7 +105,7 @@ class GapRecorder:
         now_ns = self._now_ns()
         routes = {route.address: route for route in self._spec.outputs}
         newest: dict[str, int] = {}
-        for output in outputs if self._records.awaits_marks(now_ns) else ():
+        for output in outputs if self._records.awaits_marks else ():
             if output.count and first_partial(output.meta, END_OF_TIME_NS) is not None:
                 for event in batch_events(routes[output.address], output.meta, None, bytes(8), bytes(8), ()):
                     if Taint.STATE_PARTIAL in event.taints and not event.provisional:

@@ -126,7 +126,7 @@ class KeptResults:
         self.saved = _Saved()
         if rewind.since_ns is not None and since_ns < rewind.since_ns:
             outputs = [address for address, stages in self._windows(graph).items() if stages]
-            late = self._records.keep_late(since_ns, expired_ns if outputs else NEVER)
+            late = self._records.keep_late(since_ns, rewind.since_ns, expired_ns if outputs else NEVER)
             self.saved = _Saved(since_ns, rewind.since_ns, outputs, late)
 
     def end_replay(self, now_ns: int) -> None:

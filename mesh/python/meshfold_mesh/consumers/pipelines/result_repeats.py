@@ -20,6 +20,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.gap_records import GapRecords
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_before_ns
 from meshfold_mesh.consumers.pipelines.output_progress import report_batch
@@ -30,6 +31,7 @@ from meshfold_mesh.log.disk.local_rows import outbox_name
 from meshfold_mesh.log.disk.restores import Restore
 from meshfold_mesh.log.earlier_runs import EarlierRuns
 from meshfold_mesh.log.history.stored_events import AHEAD_NS
+from meshfold_mesh.log.history.stored_windows import span_of
 from meshfold_mesh.log.writing.writer_clock import load_writers
 from meshfold_native import Gap, Report, batch_events, runs_since, taint_batch
 
@@ -160,7 +162,7 @@ class ResultRepeats:
     def _report(self, output: str) -> Report:
         return self._reports.setdefault(output, Report())
 
-    def repeats_in(self, output: OutputBatch) -> set[int]:
+    def repeats_in(self, output: OutputBatch, records: GapRecords) -> set[int]:
         """Return the numbers of the results that are stored, and record the gap of those that may be."""
         earlier = self._earlier.get(output.address)
         if earlier is None or not earlier.until_ns:
@@ -175,6 +177,7 @@ class ResultRepeats:
         ):
             if stored and event.result_id is not None and stored.has_result(event.full_key, event.result_id):
                 repeats.add(event.seq)
+                records.keep_result(event.device or "", *span_of(event))
             elif not event.provisional and (
                 stored.may_have(event.full_key, event.time)
                 or stored.may_have_renamed(event.full_key, event.time)

@@ -133,7 +133,8 @@ class Rewinder:
         rewind.include(state.rewind)
         if not rewind.is_silent:
             state.head.recompute(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
-            state.commands.gaps.recompute(rewind.since_ns or 0)
+            has_predecessors = state.repeats is not None and self._context.me.predecessors is not None
+            state.commands.gaps.recompute(rewind.since_ns or 0, has_predecessors=has_predecessors)
         if any(port.is_output for port in state.spec.remote_ports):
             # Their backpressure compares the numbers in the graph with those that were published.
             rewind.since_ns = None
@@ -358,4 +359,5 @@ class Rewinder:
         state.head.rewind = None
         if not rewind.is_silent:
             state.head.epoch_seed = state.head.state_id
+            state.commands.gaps.remove_late(rewind.since_ns or 0, NEVER)
         self._restart(offset)

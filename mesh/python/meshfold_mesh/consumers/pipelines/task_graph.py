@@ -446,7 +446,7 @@ class TaskGraph:
         continued = self._continued_by_key
         repeats = [
             self.closed.repeats_in(output, continued.get(output.address, ALL_TIMES)).union(
-                () if self.repeats is None else self.repeats.repeats_in(output)
+                () if self.repeats is None else self.repeats.repeats_in(output, self.commands.gaps)
             )
             for output in outputs
         ]
