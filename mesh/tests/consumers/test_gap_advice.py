@@ -6,6 +6,7 @@ import asyncio
 import re
 import time
 from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -278,5 +279,38 @@ def test_a_rewind_of_a_window_counts_an_event_that_was_redriven_too_late_upstrea
         assert await follow(mesh, (await findings(mesh))[0]) == "rewind"
         assert not await findings(mesh)
         assert await rows(mesh, BILLS) == [1, 500, 3]
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
+GATEWAY = """
+format = "meshfold-network/1"
+name = "meter"
+connections = [{ source = "raw", sink = "sums.in" }, { source = "sums.out", sink = "rows" }]
+routes.raw = { address = "{self}/power/raw", schema = "int", retention = "30d", local = true }
+routes.rows = { address = "{self}/power/kwh", schema = "int", retention = "30d" }
+sources.logger = { use = "file", into = "raw", config = { folder = "in", pattern = "*.csv", format = "csv" } }
+actors.sums = { use = "window", config = { width = "10m", aggregate = "sum" } }
+"""
+
+
+def test_status_names_the_rewind_for_a_gap_that_a_new_gateway_has_filled(tmp_path: Path) -> None:
+    (file := tmp_path / "gateway.toml").write_text(GATEWAY)
+
+    async def scenario(mesh: SimulatedMesh) -> None:
+        await mesh.start(billing(), ("site-1", file))
+        gateway = mesh.gateway("site-1")
+        async for hour in hours(mesh, range(6)):
+            if hour == 2:
+                mesh.kill("site-1")
+            if hour == 4:
+                await mesh.command("node retire site-1")
+                await mesh.advance(10)
+                await mesh.replace("site-1", gateway)
+            gateway.source("logger").send(10, key="meter", time=time.time_ns())
+        (finding,) = await findings(mesh)
+        assert "of site-1" in finding.text and await follow(mesh, finding) == "rewind"
+        assert not await findings(mesh)
+        assert await rows(mesh, BILLS) == [10] * 5
 
     simulate(scenario, rules=MAY_REPLAY, grace="30d")

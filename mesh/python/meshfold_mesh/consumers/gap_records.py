@@ -178,9 +178,11 @@ class GapRecords(msgspec.Struct, array_like=True):
         same = (own for own in letters if (own.route, own.until_ns) == (late.route, late.until_ns))
         return min((own.seen_ns for own in same), default=late.seen_ns)
 
-    def remove(self, name: bytes, gap_id: int) -> None:
-        """Forget a gap that affects no result."""
-        self.records.pop(name + gap_id.to_bytes(8), None)
+    def remove(self, name: bytes, gap_id: int, *, seen_since_ns: int) -> None:
+        """Forget a gap that affects no result, unless it was last seen before a time."""
+        name += gap_id.to_bytes(8)
+        if name in self.records and self.records[name].seen_ns >= seen_since_ns:
+            del self.records[name]
 
     def _in_state(self, state: str) -> list[_Record]:
         return [own for own in self.records.values() if own.state == state]

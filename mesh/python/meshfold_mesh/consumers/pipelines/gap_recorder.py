@@ -50,6 +50,7 @@ class GapRecorder:
         self._inputs = RouteFinder(spec.inputs)
         self._recomputes = rewind is not None and not rewind.is_silent
         replay = backfill or rewind
+        self._began_ns = 0 if replay is None else replay.began_ns
         #: The run publishes no results from before this time.
         self._since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
 
@@ -63,6 +64,9 @@ class GapRecorder:
         live = {route.tag for route in self._spec.live_inputs}
         for tag, producer, gap in gaps:
             is_published = gap.until_ns is None or gap.until_ns >= self._since_ns
+            if not is_published:
+                # It may have ended later when this replay recorded it.
+                self._records.remove(tag + producer, gap.id, seen_since_ns=self._began_ns)
             # Otherwise a pipeline upstream has dropped the events, so they are not in the input.
             is_own = gap.root == producer
             if is_published and not (keeps_late and is_own and gap.cause == "late"):
@@ -84,7 +88,7 @@ class GapRecorder:
 
     def remove(self, gap_id: int) -> None:
         """Forget a gap that was added without a name."""
-        self._records.remove(b"", gap_id)
+        self._records.remove(b"", gap_id, seen_since_ns=0)
 
     def _device(self, gap: Gap, route: Route[Any] | None) -> str:
         device = split_key(gap.key)[0]
