@@ -182,9 +182,9 @@ async def test_a_total_counts_the_archive_of_a_device_that_was_not_the_first(
         await depot.publish(fleet.of(depot.name), hour, time=hours_ago(20 - hour), until="broker")
         await simulated_mesh.advance(1)
     await simulated_mesh.advance(10)
-    downstream, own = sorted(line for line in (await findings(simulated_mesh)).splitlines() if "gaps" in line)
-    assert "upstream" in downstream and "upstream" not in own
-    await simulated_mesh.command(own.split("`meshfold ")[1].partition("`")[0] + " --yes")
+    (own,) = (finding for finding in (await simulated_mesh.status()).findings if "gaps" in finding.text)
+    assert len(own.consequences) == 1
+    await simulated_mesh.command(own.fix.split("`meshfold ")[1].partition("`")[0] + " --yes")
     await simulated_mesh.advance(20)
     assert await final_values(centre) == [1, 20]
     assert "gaps" not in await findings(simulated_mesh)

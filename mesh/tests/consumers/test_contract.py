@@ -83,7 +83,7 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
     assert await job.listed() == IDLE | {"dead": 2}
     assert await job.audited() == ({} if kind in WINDOWS else {"dead": 2})
     lines = await problems(job)
-    assert all("the consumer job" in line and "`meshfold consumer show job" in line for line in lines)
+    assert all("the consumer job" in line and "`meshfold consumer redrive job" in line for line in lines)
     assert sum(int(line.split("has dead letters: ")[1][0]) for line in lines) == 2
     metrics = render([await worker.diagnostics.report()]).decode().splitlines()
     assert sum(float(line.split()[-1]) for line in metrics if 'type="dead_letters"}' in line) == 2
@@ -158,7 +158,8 @@ async def test_rule_1_events_that_expire_before_they_are_read_are_counted_as_mis
     await job.has_done(4)
     assert await job.listed() == IDLE | {"missed": 2}
     assert await job.audited() == {"delivered": 1, "expired": 2}
-    assert "job has gaps: events expired, were lost" in str((await mesh.status()).warnings)
+    (warning,) = (line for line in (await mesh.status()).warnings if "job has gaps" in line)
+    assert "events expired, were lost" in warning
 
 
 @each_of(KINDS)

@@ -126,7 +126,7 @@ async def test_only_the_bad_event_of_a_batch_becomes_a_dead_letter_and_can_be_re
     office = await mesh.restart("office")
     handler = office.on(COUNTS, batch=50, retry=Retry(2))(save)
     await handler.ready()
-    assert "meshfold consumer show save --node office" in await problems(mesh)
+    assert "meshfold consumer redrive save --node office" in await problems(mesh)
     (letter,) = (await mesh.command("consumer show save --json")).json["consumers"][0]["dead_letters"]
     assert "no such customer" in letter["reason"]
     assert (await mesh.command(f"consumer show save --event {letter['event']}")).out.endswith("37\n")

@@ -77,7 +77,8 @@ async def test_events_that_expire_before_a_silence_are_shown(simulated_mesh: Sim
     await simulated_mesh.advance(20)
     await simulated_mesh.restart("worker")
     await simulated_mesh.advance(5)
-    assert "were lost before sums had read them" in str((await simulated_mesh.status()).warnings)
+    (warning,) = (line for line in (await simulated_mesh.status()).warnings if "sums has gaps" in line)
+    assert "events expired, were lost" in warning
 
 
 async def test_a_name_is_in_use_until_its_last_checkpoint_is_stored(simulated_mesh: SimulatedMesh) -> None:
