@@ -269,7 +269,7 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "wrong window: counts": lambda history: history.windows["counts"].events.append(("all", 5)),
     "unfinished window: counts": lambda history: history.windows["counts"].updates.pop("last"),
     "updated after final: counts": lambda history: history.windows["counts"].updates.update(
-        again=WindowUpdate("all", 9, 2, True)
+        again=WindowUpdate("all", 9, 2, True, ("STATE_RECOMPUTED",))
     ),
     "tainted window: counts": lambda history: history.windows["counts"].updates.update(
         last=WindowUpdate("all", 9, 2, True, ("STATE_PARTIAL",))

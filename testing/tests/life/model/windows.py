@@ -17,9 +17,13 @@ def check_windows(history: History) -> Iterator[Violation]:
         expected = _expected(counts)
         permitted = {"STATE_PARTIAL"} if counts.may_be_partial else set[str]()
         final: set[tuple[str, int]] = set()
+        is_rewound = any(
+            command.consumer == consumer and command.action in ("rewind", "seek")
+            for command in history.commands
+        )
         for update in counts.updates.values():
             window = (update.key, update.time_ns)
-            if window in final:
+            if window in final and not (is_rewound and "STATE_RECOMPUTED" in update.taints):
                 yield Violation("updated after final", consumer, str(update))
             if update.is_final and update.value != expected[window]:
                 yield Violation("wrong window", consumer, f"{update} instead of {expected[window]}")
