@@ -95,6 +95,25 @@ def test_a_late_event_of_a_shared_key_names_its_device_and_a_rewind_counts_it() 
     simulate(scenario, rules=MAY_REPLAY, grace="30d")
 
 
+@pytest.mark.parametrize(("time_ns", "verb"), [(5 * 10**9, "accept-loss"), (10**18, "rewind")])
+def test_no_rewind_is_suggested_for_the_late_event_of_a_clock_that_was_not_set(
+    time_ns: int, verb: str
+) -> None:
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, site = await mesh.start(billing(), "site-1")
+        async for _ in hours(mesh, range(3)):
+            await site.publish(KWH.of(site.name), 10, time=time.time_ns(), until="broker")
+        await site.publish(KWH.of(site.name), 5, time=time_ns, until="broker")
+        (finding,) = await findings(mesh)
+        assert await follow(mesh, finding) == verb
+        assert not await findings(mesh)
+        await mesh.command("consumer rewind bills --yes")
+        assert not await findings(mesh)
+        assert await rows(mesh, BILLS) == [5] * (verb == "rewind") + [10, 10]
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
 def test_an_accepted_loss_keeps_its_marks_and_stays_accepted_in_a_rewind() -> None:
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
         await billing()[1](node, stop)

@@ -12,9 +12,11 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords
+from meshfold_mesh.consumers.pipelines.lookback import assigns_times
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
+from meshfold_mesh.log.reading.unread_events import CLOCK_SET_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import Gap, accept_gaps, batch_events, first_partial, known_routes, split_key, take_gaps
 
@@ -70,10 +72,14 @@ class GapRecorder:
             # Otherwise a pipeline upstream has dropped the events, so they are not in the input.
             is_own = gap.root == producer
             if is_published and not (keeps_late and is_own and gap.cause == "late"):
-                is_stored = is_own and gap.cause in LATE and tag not in live
+                is_stored = is_own and gap.cause in LATE and tag not in live and self._is_awaited(gap)
                 self.add(tag + producer, gap, routes.get(tag), is_stored=is_stored)
         self._add_marks(outputs)
         self._records.drop_harmless()
+
+    def _is_awaited(self, late: Gap) -> bool:
+        """Return whether a replay waits for late events. It does not for the times of an unset clock."""
+        return late.until_ns is None or late.until_ns >= CLOCK_SET_NS or assigns_times(self._graph)
 
     def add(self, name: bytes, gap: Gap, route: Route[Any] | None, *, is_stored: bool) -> None:
         """Record one gap.

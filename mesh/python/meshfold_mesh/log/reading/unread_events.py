@@ -24,7 +24,15 @@ from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
 from meshfold_native import STORE_PRODUCER, Report, batch_order, push_progress, report_gaps
 
-__all__ = ("OldEvent", "RouteReport", "StoredTimes", "UnreadEvents", "has_one_writer", "release_report")
+__all__ = (
+    "CLOCK_SET_NS",
+    "OldEvent",
+    "RouteReport",
+    "StoredTimes",
+    "UnreadEvents",
+    "has_one_writer",
+    "release_report",
+)
 
 #: The first size of a section, in events. Each batch counts as some more.
 SECTION_EVENTS: Final = 1024
