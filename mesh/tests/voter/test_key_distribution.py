@@ -100,6 +100,7 @@ async def test_a_voter_never_scans_the_grants_of_all_members_in_one_turn(
         await grant_cleanup.delete_ended_grants(session.me.clock, control, expiry._clock_check)
 
     async def end_expired() -> None:
+        expiry._changed.update(expiry._expires_ms)
         expiry._expires_ms.clear()
         await expiry.end_expired()
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import Protocol
 
 from msgspec import structs
@@ -101,6 +102,8 @@ class Directory:
         #: the members in the control log; None unless this node is a voter
         self.recorded: MemberRecords | None = None
         self._seen: dict[bytes, _Seen] = {}
+        #: the same tags, in the order of their last heartbeats
+        self._heard_order: dict[bytes, None] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
         #: the nodes whose last heartbeat names a route, each with the time in ms since which it does: owners
         #: by address, and users by `FORM ADDRESS`
@@ -264,7 +267,17 @@ class Directory:
             named_now = _named(heartbeat)
             self._index(tag, named_before - named_now, named_now - named_before)
         self._seen[tag] = _Seen(heartbeat, incarnation, now_ns, ended, routes_ns)
+        self._heard_order.pop(tag, None)
+        self._heard_order[tag] = None
         return fresh
+
+    def heard_since(self, mono_ns: int) -> list[bytes]:
+        """Return the tags of the nodes whose last heartbeat is not older than a time, the oldest first.
+
+        The other nodes cost nothing.
+        """
+        newest_first = reversed(self._heard_order)
+        return list(takewhile(lambda tag: self._seen[tag].at_mono_ns >= mono_ns, newest_first))[::-1]
 
     def expect_low_rate(self, tags: Iterable[bytes]) -> None:
         """Record that the next heartbeats of some live nodes arrive at the low rate."""
@@ -312,6 +325,7 @@ class Directory:
         """Discard a node's heartbeat, but keep its identity."""
         self._index(tag, _named(self.last(tag)), set())
         self._seen.pop(tag, None)
+        self._heard_order.pop(tag, None)
 
     def last(self, tag: bytes) -> Heartbeat | None:
         """The last heartbeat of a node."""

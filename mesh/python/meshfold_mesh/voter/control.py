@@ -42,6 +42,7 @@ from meshfold_mesh.voter.roster_handlers import RosterHandlers
 from meshfold_mesh.voter.state.credential_renewal import CredentialRenewal
 from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
+from meshfold_mesh.voter.state.invite_log import InviteLog
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.store_catalog import generation_version, store_version
@@ -81,6 +82,7 @@ class Control:
         RosterHandlers(me.clock, responder, elections, me.budgets)
         self.authority = authority
         self.enrol_keys = EnrolKeys(authority.issuer, policy_store.tree.store, log)
+        self.invites = InviteLog(log, self.enrol_keys)
         self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
         self.renewal = CredentialRenewal(
             context=me.context,

@@ -49,6 +49,7 @@ from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.heard_members import HeardMembers
 from meshfold_mesh.voter.policy.key_rotation import AGE_MS_MAX
 from meshfold_security import Identity, Opener
 from meshfold_security.policy_tracker import HEARTBEAT_MS
@@ -89,6 +90,7 @@ class KeyHandlers:
         self._clock_check = clock_check
         #: the tallies that the rotation plan has of each node
         self._counted: dict[bytes, list[Tally]] = {}
+        self._heard = HeardMembers(me.clock, trust.directory, control)
         #: shortened at first, so that a voter that restarts often still prunes
         self._pruned_ms = me.clock.mono_ms() - PRUNE_MS + FIRST_PRUNE_MS
         handlers.serve(KEY_LIST, self.listing)
@@ -136,19 +138,15 @@ class KeyHandlers:
             await self._store.prune(clock.now_ms())
             self._pruned_ms = clock.mono_ms()
 
-    def _count_frames(self) -> None:
+    async def _count_frames(self) -> None:
         """Add the frame counters of the last heartbeats to the rotation plan."""
         directory = self._trust.directory
-        counted = self._counted
-        self._counted = {}
-        for tag in directory.tags():
+        async for tag in self._heard.due():
             heartbeat = directory.last(tag)
             incarnation = directory.incarnation(tag)
-            if heartbeat is None or incarnation is None:
+            if heartbeat is None or incarnation is None or self._counted.get(tag) is heartbeat.routes:
                 continue
             self._counted[tag] = heartbeat.routes
-            if counted.get(tag) is heartbeat.routes:
-                continue
             # The rate of rotations is limited for a member and its replicas together.
             member = member_of(heartbeat.name).encode()
             for route in heartbeat.routes:
@@ -156,7 +154,7 @@ class KeyHandlers:
                 self._store.plan.sealed(parse_address(route.address).tokens, member, incarnation, frames)
 
     async def _rotate_due(self) -> None:
-        self._count_frames()
+        await self._count_frames()
         if self._control.leads:
             await self._store.lead()
             async with self._store.choosing_rotations:

@@ -33,6 +33,7 @@ from meshfold_mesh.protocol.upgrades import (
 )
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.heard_members import HeardMembers
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.member_registry import LEVELS
 from meshfold_security import Identity
@@ -52,20 +53,20 @@ class UpgradeHandlers:
         self._trust = trust
         self._control = control
         self._links = LinkRegistry(control.log)
-        #: the term and the revision of the directory for which the announcements are in the log
-        self._recorded = (0, 0)
+        self._heard = HeardMembers(me.clock, trust.directory, control)
         handlers.serve(UPGRADE_STATUS, self._show)
         handlers.serve(UPGRADE_FINISH, self._finish)
         handlers.serve(UPGRADE_SITE, self._record_site)
 
     async def record(self) -> None:
         """Log the announcements that have changed, if this voter leads. A rollback lowers a level."""
+        if not self._control.leads:
+            return
         directory = self._trust.directory
-        state = self._control.log.status().term, directory.revision
-        if self._control.leads and state != self._recorded:
-            for member in (self._me.identity, *directory.present()):
-                await self._save(member.tag.hex(), self._announced(member).level)
-            self._recorded = state
+        await self._save(self._me.identity.tag.hex(), NEWEST_LEVEL)
+        async for tag in self._heard.due():
+            if directory.alive(tag) and (heartbeat := directory.last(tag)) is not None:
+                await self._save(tag.hex(), heartbeat.newest_level)
 
     def _saved(self, key: str) -> int:
         saved = self._control.log.state.values.get(LEVELS + key)

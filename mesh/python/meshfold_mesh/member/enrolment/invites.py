@@ -10,8 +10,10 @@ control log, which then decides about each use.
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -140,9 +142,17 @@ class Invites:
         """Return the invite of a token that was withdrawn here, or None. Raises the same errors as `find`."""
         return self._read(self._folder / f"{token_id.hex()}{WITHDRAWN}")
 
-    def ids(self) -> set[bytes]:
-        """The ids of all tokens, including withdrawn ones."""
-        return {bytes.fromhex(path.name[:32]) for path in self._folder.glob("[0-9a-f]" * 32 + "*")}
+    def file_names(self) -> set[str]:
+        """Return the names of all files, without reading any."""
+        try:
+            return set(os.listdir(self._folder))
+        except FileNotFoundError:
+            return set()
+
+    @staticmethod
+    def ids_of(file_names: Iterable[str]) -> set[bytes]:
+        """Return the ids of the tokens in some files, including withdrawn ones."""
+        return {bytes.fromhex(name[:32]) for name in fnmatch.filter(file_names, "[0-9a-f]" * 32 + "*")}
 
     @staticmethod
     def _read(path: Path) -> Invite | None:

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.protocol.field_types import INT64_MAX
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.login_revoker import LoginRevoker
@@ -94,6 +95,13 @@ class GrantExpiry:
         self._expires_ms: dict[str, int] = {}
         #: the grants whose keys were rotated, but whose logins are not revoked yet
         self._keyless: set[str] = set()
+        #: the grants whose record or marker has changed since `_read_ends`
+        self._changed: set[str] = set()
+        #: Between these times, no grant is due, and none was ended too early.
+        self._quiet_after_ms = 0
+        self._quiet_until_ms = INT64_MAX
+        for prefix in (GRANTS, ENDED):
+            self._log.state.observe(prefix, lambda key, *_: self._changed.add(key.partition("/")[2]))
 
     async def end_expired(self) -> None:
         """End the grants that have expired, if this voter leads.
@@ -101,11 +109,15 @@ class GrantExpiry:
         Call it periodically. Raises the same errors as `PolicyStore.change`.
         """
         async with self._ending:
-            if not self._control.leads:
-                return
             await self._read_ends()
             now_ms = self._clock.now_ms()
+            if not self._control.leads or self._quiet_after_ms < now_ms < self._quiet_until_ms:
+                return
             if not self._expired(now_ms) and not self._ended_early(now_ms):
+                self._quiet_after_ms = 0
+                self._quiet_until_ms = INT64_MAX
+                for name in self._expires_ms:
+                    self._limit_quiet_time(name)
                 return
             now_ms = await self._agreed_now_ms()
             await self._store.lead()
@@ -136,11 +148,13 @@ class GrantExpiry:
             await all_of(map(self._notify, sorted({loss.grant.tag for loss in losses})))
 
     async def _read_ends(self) -> None:
-        known = self._expires_ms
-        self._expires_ms = {}
-        async for key, saved in in_turns(self._log.state.snapshot(GRANTS).items()):
-            name = key.removeprefix(GRANTS)
-            self._expires_ms[name] = known.get(name) or logged_grant(saved.value).not_after_ms
+        async for name in in_turns(sorted(self._changed)):
+            if (saved := self._log.state.values.get(GRANTS + name)) is None:
+                self._expires_ms.pop(name, None)
+            else:
+                self._expires_ms[name] = self._expires_ms.get(name) or logged_grant(saved.value).not_after_ms
+                self._limit_quiet_time(name)
+            self._changed.discard(name)
         # Another leader has finished these, or the clock was set back.
         now_ms = self._clock.now_ms()
         self._keyless = {
@@ -148,6 +162,13 @@ class GrantExpiry:
             for name in self._keyless & self._expires_ms.keys()
             if self._expires_ms[name] < now_ms and ENDED + name not in self._log.state.values
         }
+
+    def _limit_quiet_time(self, name: str) -> None:
+        expires_ms = self._expires_ms[name]
+        if ENDED + name in self._log.state.values:
+            self._quiet_after_ms = max(self._quiet_after_ms, expires_ms + SKEW_MS)
+        else:
+            self._quiet_until_ms = min(self._quiet_until_ms, expires_ms + DELAY_MS)
 
     def _expired(self, now_ms: int) -> list[str]:
         """The grants whose keys or logins have to be ended."""

@@ -39,7 +39,6 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
-from meshfold_mesh.voter.members.invite_log import InviteLog
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security import Grant, Identity, tag_of
 
@@ -69,7 +68,9 @@ class Admissions:
         self._control = control
         self._grants = grants
         self._files = Invites(control.authority)
-        self.invites = InviteLog(control.log, control.enrol_keys)
+        #: the files that `upload_all` has seen. A withdrawal creates another one
+        self._uploaded = set[str]()
+        self.invites = control.invites
         self.server = JoinServer(
             control.authority,
             connection.transport,
@@ -85,8 +86,10 @@ class Admissions:
 
     async def upload_all(self) -> None:
         """Copy the tokens that were created or withdrawn in this voter's folder to the log."""
-        for token_id in sorted(await asyncio.to_thread(self._files.ids)):
+        names = await asyncio.to_thread(self._files.file_names)
+        for token_id in sorted(self._files.ids_of(names - self._uploaded)):
             await self._upload(token_id)
+        self._uploaded = names
 
     async def _upload(self, token_id: bytes) -> None:
         if self.invites.knows(token_id, withdrawn=True):
@@ -94,7 +97,10 @@ class Admissions:
         invite = withdrawn = self._files.find_withdrawn(token_id)
         if invite is None and not self.invites.knows(token_id):
             invite = self._files.find(token_id)
-        if invite is not None and invite.token.expires_ms + KEPT_MS >= self._me.clock.now_ms():
+        # A clock that is ahead must not skip a withdrawal.
+        if invite is not None and (
+            self.invites.knows(token_id) or invite.token.expires_ms + KEPT_MS >= self._me.clock.now_ms()
+        ):
             if withdrawn is not None:
                 invite.admissions.clear()
             request = PutInvite(INVITE_RECORD.encode(invite), withdrawn=withdrawn is not None)

@@ -14,6 +14,7 @@ from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.heard_members import HeardMembers
 from meshfold_mesh.voter.state.member_registry import EXPECTED
 from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
 from meshfold_security import Identity
@@ -32,6 +33,7 @@ class ExpectedMembers:
         self._trust = trust
         self._control = control
         self._started_ms = me.clock.mono_ms()
+        self._heard = HeardMembers(me.clock, trust.directory, control)
 
     @property
     def listened_s(self) -> float:
@@ -46,7 +48,7 @@ class ExpectedMembers:
         return sorted(self._members(tags), key=lambda node: node.name)
 
     async def record(self) -> None:
-        """Record which members have appeared, stopped or been retired. Only the leader does this.
+        """Record which members have appeared or stopped. Only the leader does this.
 
         :raises NotLeader, NoQuorum: if it could not be logged
         """
@@ -55,17 +57,29 @@ class ExpectedMembers:
         if not self._control.leads or self._me.context.embedded:
             return
         directory = self._trust.directory
-        recorded = self._tags()
-        present = {node.tag for node in directory.present() if not node.name.startswith(OPERATOR)}
-        silent = {tag for tag in recorded - present if not ((last := directory.last(tag)) and last.closing)}
-        for tag in sorted(recorded - present - {node.tag for node in self._members(silent)}):
-            await log.delete(EXPECTED + tag.hex())
-        for tag in sorted(present - recorded):
-            await log.put(EXPECTED + tag.hex(), b"")
+        async for tag in self._heard.due():
+            key = EXPECTED + tag.hex()
+            if key in log.state.values:
+                if (last := directory.last(tag)) is not None and last.closing:
+                    await log.delete(key)
+            elif directory.alive(tag) and self._is_member(tag):
+                await log.put(key, b"")
+
+    async def forget(self, retired: Identity) -> None:
+        """Stop expecting a retired member. Raises the same errors as `record`."""
+        if (key := EXPECTED + retired.tag.hex()) in self._control.log.state.values:
+            await self._control.log.delete(key)
+
+    def _is_member(self, tag: bytes) -> bool:
+        node = self._trust.directory.lookup(tag)
+        if node is None or node.name.startswith(OPERATOR) or self._trust.is_retired(node):
+            return False
+        return MEMBERS + tag.hex() in self._control.log.state.values
 
     def _tags(self) -> set[bytes]:
-        keys = self._control.log.state.values
-        return {bytes.fromhex(key.removeprefix(EXPECTED)) for key in keys if key.startswith(EXPECTED)}
+        return {
+            bytes.fromhex(key.removeprefix(EXPECTED)) for key in self._control.log.state.snapshot(EXPECTED)
+        }
 
     def _members(self, tags: set[bytes]) -> Iterator[Identity]:
         """Yield the identities of those that are still members."""

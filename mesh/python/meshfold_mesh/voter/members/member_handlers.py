@@ -33,7 +33,6 @@ from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
-from meshfold_mesh.voter.members.invite_log import InviteLog
 from meshfold_mesh.voter.members.rollout import Rollout
 from meshfold_mesh.voter.state.credential_renewal import logged_grants
 from meshfold_security import Grant, Identity
@@ -127,10 +126,9 @@ class MemberHandlers:
             # Only now, because it must not apply to a node that can still record.
             await self._control.members.confirm_nothing_unsent(identity)
         gaps = await self._find_gaps(identity) if self._me.format_level >= STOP_LEVEL else None
+        await self._expected.forget(identity)
         record = store.record
-        tokens = InviteLog(self._control.log, self._control.enrol_keys).open_for(
-            identity.name, self._me.clock.now_ms()
-        )
+        tokens = self._control.invites.open_for(identity.name, self._me.clock.now_ms())
         retired = RetiredMember(
             **structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch, tokens=tokens, gaps=gaps
         )

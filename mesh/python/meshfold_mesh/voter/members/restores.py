@@ -15,6 +15,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.heard_members import HeardMembers
 from meshfold_mesh.voter.state.member_registry import LIVES, RESTORED
 from meshfold_security import Identity, IncarnationRegistry, StartRecord
 from meshfold_security.identity import utc
@@ -40,6 +41,7 @@ class RestoreDetector:
         self._starts = starts
         self._audit = audit
         self._control = control
+        self._heard = HeardMembers(me.clock, trust.directory, control)
         #: for each member, the incarnation that the log is known to have
         self._recorded: dict[bytes, bytes] = {}
         #: for each member, an incarnation that may be a restore,
@@ -53,16 +55,20 @@ class RestoreDetector:
         """
         if not self._control.leads:
             return
-        fenced = self._starts.fenced
-        for member in self._trust.directory.present():
-            start = self._starts.newest(member.tag)
-            if (
-                start is not None
-                and self._recorded.get(member.tag) != start.incarnation
-                and member.tag not in fenced
-            ):
-                await self._control.policy_store.lead()
-                await self._record(member, start)
+        # The next heartbeat of a suspect may be a minute away.
+        for tag in list(self._suspects):
+            await self._check(tag)
+        async for tag in self._heard.due():
+            await self._check(tag)
+
+    async def _check(self, tag: bytes) -> None:
+        directory = self._trust.directory
+        start = self._starts.newest(tag)
+        if start is None or self._recorded.get(tag) == start.incarnation or not directory.alive(tag):
+            self._suspects.pop(tag, None)
+        elif tag not in self._starts.fenced and (member := directory.lookup(tag)) is not None:
+            await self._control.policy_store.lead()
+            await self._record(member, start)
 
     async def _record(self, member: Identity, start: StartRecord) -> None:
         log = self._control.log

@@ -35,6 +35,8 @@ class RotationPlan:
         #: route -> (producer and incarnation -> frames), and frames at the last rotation
         self._frames: dict[Path, dict[tuple[bytes, bytes], int]] = {}
         self._base: dict[Path, int] = {}
+        #: the routes that have reached `frames_max`, as an ordered set
+        self._full: dict[Path, None] = {}
         #: when a producer last caused a rotation
         self._caused: dict[bytes, int] = {}
 
@@ -47,12 +49,17 @@ class RotationPlan:
         if len(lives) > INCARNATIONS_MAX:
             gone = lives.pop(next(iter(lives)))
             self._base[path] = self._base.get(path, 0) - gone
+        if sum(lives.values()) - self._base.get(path, 0) >= self._frames_max:
+            self._full[path] = None
+        else:
+            self._full.pop(path, None)
 
     def rotated(self, path: Path, now_ms: int) -> None:
         """Record that a node of the key tree got a new epoch. The counts below it start again."""
         for route, lives in self._frames.items():
             if route[: len(path)] == path:
-                if self._is_full(route):
+                if route in self._full:
+                    del self._full[route]
                     self._caused[_most(lives)] = now_ms
                 self._base[route] = sum(lives.values())
 
@@ -66,13 +73,10 @@ class RotationPlan:
             return [()]
         self._caused = {who: at_ms for who, at_ms in self._caused.items() if now_ms - at_ms < CAUSED_MS}
         due: dict[bytes, Path] = {}
-        for route, lives in self._frames.items():
-            if self._is_full(route) and (producer := _most(lives)) not in self._caused:
+        for route in self._full:
+            if (producer := _most(self._frames[route])) not in self._caused:
                 due.setdefault(producer, route)
         return list(islice(due.values(), DUE_MAX))
-
-    def _is_full(self, route: Path) -> bool:
-        return sum(self._frames[route].values()) - self._base.get(route, 0) >= self._frames_max
 
 
 def _most(lives: dict[tuple[bytes, bytes], int]) -> bytes:

@@ -150,7 +150,7 @@ class MemberRegistry:
     async def forget(self, member: Identity) -> None:
         """Delete what the log has of a retired member, except its name. Raises the control log's errors."""
         await self._log.put(f"{_REMOVED}{member.name}/{member.tag.hex()}", b"")
-        for prefix in (LIVES, RESTORED, SEEN, LEVELS, GATEWAYS, PREFIX):
+        for prefix in (LIVES, RESTORED, SEEN, LEVELS, EXPECTED, GATEWAYS, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
     def _has_collision(self, node_pub: bytes) -> bool:

@@ -34,6 +34,16 @@ class InviteLog:
     def __init__(self, log: RaftLog, enrol_keys: EnrolKeys) -> None:
         self._log = log
         self._enrol_keys = enrol_keys
+        #: The last result of `fleets_until_ms` with its argument, until the log changes.
+        self._fleets: tuple[int | None, int] | None = None
+        #: `prune` has nothing to do up to this time.
+        self._kept_until_ms = 0
+        for prefix in (INVITES, USES):
+            log.state.observe(prefix, lambda *_: self._forget_times())
+
+    def _forget_times(self) -> None:
+        self._fleets = None
+        self._kept_until_ms = 0
 
     def _key(self, key_id: int) -> bytes:
         return self._enrol_keys.issuer(key_id).enrol_key.invites_key()
@@ -57,12 +67,17 @@ class InviteLog:
 
     def fleets_until_ms(self, now_ms: int) -> int | None:
         """Return the earliest time at which a fleet with an open token is left without one, or None."""
+        if self._fleets is not None:
+            until_ms, since_ms = self._fleets
+            if since_ms <= now_ms and (until_ms is None or now_ms <= until_ms):
+                return until_ms
         latest = {
             invite.token.name: invite.token.expires_ms
             for invite in self.all(now_ms)
             if invite.token.fleet and not invite.spent
         }
-        return min(latest.values(), default=None)
+        self._fleets = min(latest.values(), default=None), now_ms
+        return self._fleets[0]
 
     def open_for(self, node: str, now_ms: int) -> list[str]:
         """The ids of the tokens that can still admit a node of this name, or another one of its fleet."""
@@ -109,8 +124,13 @@ class InviteLog:
 
     async def prune(self, now_ms: int) -> None:
         """Delete tokens that expired long ago."""
-        for key, saved in self._log.state.snapshot(INVITES).items():
-            if int.from_bytes(saved.value[:8], "big") + KEPT_MS < now_ms:
+        if now_ms <= self._kept_until_ms:
+            return
+        invites = self._log.state.snapshot(INVITES).items()
+        ends_ms = {key: int.from_bytes(saved.value[:8], "big") + KEPT_MS for key, saved in invites}
+        self._kept_until_ms = min(ends_ms.values(), default=now_ms)
+        for key, end_ms in ends_ms.items():
+            if end_ms < now_ms:
                 for old in (*self._log.state.snapshot(USES + key.removeprefix(INVITES)), key):
                     await self._log.delete(old)
 
