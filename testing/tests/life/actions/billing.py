@@ -92,6 +92,8 @@ class _Fleet:
         # A gap of an incident that concerns all meters may name any, or none.
         if None not in self._suspects:
             self._billing.suspects = {name for name in self._suspects if name}
+            # A skip ends the leases, and the events after the checkpoint of a partition may have expired.
+            self._billing.suspects |= {""} if self._is_brief and self._placement else set()
         self._mesh.record(
             f"fleet: retention {retention}, prices {self._has_prices}, times {self._has_times},"
             f" check {self._has_check}, totals of {self._totals_input},"
