@@ -28,7 +28,7 @@ from meshfold_mesh.sites.mirror import wrap
 from meshfold_mesh.sites.relay_client import RelayPlan, with_servers
 from meshfold_mesh.sites.relay_connection import subject_prefix
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.state.invite_log import INVITES
+from meshfold_mesh.voter.policy.invite_log import INVITES
 from meshfold_security import unseal_secret
 from meshfold_security.endorsement import check_endorsement
 from meshfold_security.join import JoinToken

@@ -33,6 +33,7 @@ from meshfold_mesh.voter.election_handlers import ElectionHandlers, election_row
 from meshfold_mesh.voter.folder import group_folder
 from meshfold_mesh.voter.log_handlers import LogHandlers
 from meshfold_mesh.voter.policy.enrol_keys import EnrolKeys
+from meshfold_mesh.voter.policy.invite_log import InviteLog
 from meshfold_mesh.voter.policy.policy_signing import PolicySigning
 from meshfold_mesh.voter.policy.policy_store import VOTERS_KEY, PolicyStore
 from meshfold_mesh.voter.policy.shared_keys import SharedKeys
@@ -42,7 +43,6 @@ from meshfold_mesh.voter.roster_handlers import RosterHandlers
 from meshfold_mesh.voter.state.credential_renewal import CredentialRenewal
 from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
-from meshfold_mesh.voter.state.invite_log import InviteLog
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.store_catalog import generation_version, store_version

@@ -39,11 +39,11 @@ from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.voter.folder import group_folder
 from meshfold_mesh.voter.grants.broker_key_rotation import ROTATION_KEY, with_generation
 from meshfold_mesh.voter.policy.enrol_keys import CURRENT_KEY
+from meshfold_mesh.voter.policy.invite_log import INVITES
 from meshfold_mesh.voter.policy.policy_rules import shreddable_below
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, POLICY_KEY, VOTERS_KEY
 from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS
 from meshfold_mesh.voter.raft.transport import raft_id
-from meshfold_mesh.voter.state.invite_log import INVITES
 from meshfold_security import Epochs, KeyRotation, KeyStore, KeyTree, PolicyRecord, voters_hash
 from meshfold_security.voter_list import Voter, VoterList
 
