@@ -235,6 +235,8 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "node query",
         "queue cancel",
         "queue purge",
+        "route accept-loss",
+        "consumer accept-loss",
         "consumer cancel",
         "consumer discard",
         "consumer unregister",

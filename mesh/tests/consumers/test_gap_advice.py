@@ -138,7 +138,8 @@ def test_an_accepted_loss_keeps_its_marks_and_stays_accepted_in_a_rewind() -> No
         assert not await findings(mesh)
         assert await rows(mesh, BILLS, device="site-2") == [10, "marked"]
         assert await rows(mesh, TOTALS) == [20, "marked", 10]
-        assert (await mesh.command("consumer accept-loss bills --yes", check=False)).code == 1
+        again = await mesh.command("consumer accept-loss bills --yes --json", check=False)
+        assert (again.code, again.json) == (1, {"name": "bills", "accepted": []})
 
     simulate(scenario, rules=MAY_REPLAY, grace="30d")
 

@@ -81,8 +81,8 @@ async def test_a_loss_survives_restarts_and_further_losses_until_it_is_accepted(
     await restart_voter_and_wipe()
     assert await gaps(office) == [(ENERGY.text, 20)]
     (problem,) = await losses(mesh)
-    accepted = await mesh.command(problem.split("`meshfold ")[1].rstrip("`"))
-    assert "20 events" in accepted.out
+    accepted = await mesh.command(problem.split("`meshfold ")[1].rstrip("`") + " --yes --json")
+    assert accepted.json["events"] == 20
     await restart_voter_and_wipe()
     assert not await gaps(office)
     assert not await losses(mesh)
