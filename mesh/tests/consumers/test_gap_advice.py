@@ -114,6 +114,23 @@ def test_no_rewind_is_suggested_for_the_late_event_of_a_clock_that_was_not_set(
     simulate(scenario, rules=MAY_REPLAY, grace="30d")
 
 
+def test_a_gap_names_a_device_that_has_been_offline_since_before_a_restart() -> None:
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, online, offline = await mesh.start(billing(), "site-1", "site-2")
+        for site in (online, offline):
+            await site.publish(KWH.of(site.name), 10, until="broker")
+        await mesh.advance(2)
+        mesh.kill(offline)
+        await mesh.stop("centre")
+        await mesh.start("centre")
+        await mesh.skip("9d")
+        await online.publish(KWH.of(online.name), 10, until="broker")
+        (finding,) = await findings(mesh)
+        assert "has gaps of site-2 in site-2/power/kwh" in finding.text
+
+    simulate(scenario, rules=MAY_REPLAY.replace('offline_max = "30d"', 'offline_max = "2d"'), grace="30d")
+
+
 def test_an_accepted_loss_keeps_its_marks_and_stays_accepted_in_a_rewind() -> None:
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
         await billing()[1](node, stop)

@@ -61,7 +61,7 @@ class GapRecorder:
         gaps = take_gaps(self._graph)
         if not self._spec.is_stateful:
             return
-        routes = {route.tag: route for route in known_routes(self._graph)} if gaps else {}
+        routes = self._routes({tag for tag, *_ in gaps}) if gaps else {}
         keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self._task.keeps_late_events()
         live = {route.tag for route in self._spec.live_inputs}
         for tag, producer, gap in gaps:
@@ -76,6 +76,14 @@ class GapRecorder:
                 self.add(tag + producer, gap, routes.get(tag), is_stored=is_stored)
         self._add_marks(outputs)
         self._records.drop_harmless()
+
+    def _routes(self, tags: set[bytes]) -> dict[bytes, Route[Any]]:
+        """Return routes by tag. After a restart, only the offset knows the match of a silent device."""
+        routes = {route.tag: route for route in known_routes(self._graph)}
+        if (offset := self._offset.offset) is not None and not tags <= routes.keys():
+            matches = map(self._inputs.get, offset.passed.keys() | offset.first_keys)
+            routes = {route.tag: route for route in matches if route is not None} | routes
+        return routes
 
     def _is_awaited(self, late: Gap) -> bool:
         """Return whether a replay waits for late events. It does not for the times of an unset clock."""
