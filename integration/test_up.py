@@ -47,6 +47,14 @@ def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
     until(process.is_ready, "the mesh again")
     rotated = process.command("key", "rotate", ">", "--json")
     assert rotated.returncode == 0, rotated.stderr
+
+    def delivered_by_node_3() -> bool:
+        """If it was the one that was killed, its counters have started again."""
+        answer = process.command("status", "--flow", "--json")
+        rows = json.loads(answer.stdout)["routes"] if answer.stdout.strip() else []
+        return any(row["reader"] == "node-3" and row["delivered"] for row in rows)
+
+    until(delivered_by_node_3, "events at node-3")
     process.process.send_signal(signal.SIGINT)
     code, document = process.finish()
     assert code == 0, process.errors()
@@ -58,7 +66,6 @@ def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
         == len({node["id"] for node in document["nodes"]})
         == 4
     )
-    assert any(row["reader"] == "node-3" and row["delivered"] for row in document["routes"])
     assert process.leftovers() == []
 
 
