@@ -72,8 +72,8 @@ class RetirementGapFinder:
                 raise TimeoutError
         ends: list[_End] = []
         for start in range(0, len(addresses), AT_ONCE):
-            found = await all_of(self._end(node, address) for address in addresses[start : start + AT_ONCE])
-            ends += filter(None, found)
+            some = addresses[start : start + AT_ONCE]
+            ends += filter(None, await all_of(self._end(node, address) for address in some))
         return ends
 
     async def _end(self, node: Identity, address: str) -> _End | None:
