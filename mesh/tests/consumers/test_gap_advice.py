@@ -131,6 +131,27 @@ def test_a_gap_names_a_device_that_has_been_offline_since_before_a_restart() -> 
     simulate(scenario, rules=MAY_REPLAY.replace('offline_max = "30d"', 'offline_max = "2d"'), grace="30d")
 
 
+@pytest.mark.parametrize(("returns", "verb"), [(False, "accept-loss"), (True, "rewind")])
+def test_the_retirement_of_the_only_device_does_not_fill_the_gap_of_its_silence(
+    returns: bool, verb: str
+) -> None:
+    async def scenario(mesh: SimulatedMesh) -> None:
+        _, site = await mesh.start(billing(), "site-1")
+        await site.publish(KWH.of(site.name), 10, until="broker")
+        with mesh.disconnect(site):
+            await site.publish(KWH.of(site.name), 10, until="local")
+            await mesh.skip("9d")
+            if not returns:
+                mesh.kill(site)
+                await mesh.command("node retire site-1")
+        (finding,) = await findings(mesh)
+        assert await follow(mesh, finding) == verb
+        assert not await findings(mesh)
+        assert await rows(mesh, BILLS) == [20 if returns else "marked"]
+
+    simulate(scenario, rules=MAY_REPLAY.replace('offline_max = "30d"', 'offline_max = "2d"'), grace="30d")
+
+
 def test_an_accepted_loss_keeps_its_marks_and_stays_accepted_in_a_rewind() -> None:
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
         await billing()[1](node, stop)

@@ -325,6 +325,11 @@ publishes = ["billing/>"]
             await self._mesh.advance(pause_s)
             pause_s *= 2
             findings = (await self._mesh.status()).findings
+            # A partition whose only meter is gone gets no entry that would end its wait.
+            for meter in sorted(self._offline.difference(self._recording)):
+                if any(f"`meshfold node retire {meter}`" in own.fix for own in findings):
+                    await self._mesh.command(f"node retire {meter}")
+                    self._offline.remove(meter)
             if any("cannot run" in own.line and "`reads_since" in own.line for own in findings):
                 await self._permit_replays()
             elif all(own.kind != "store" for own in findings) and last in await self._rows():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.registry import Taint
@@ -21,6 +21,8 @@ from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import Gap, accept_gaps, batch_events, first_partial, known_routes, split_key, take_gaps
 
 __all__ = ("GapRecorder",)
+
+_OFFLINE: Final = "offline"
 
 
 class GapRecorder:
@@ -64,7 +66,17 @@ class GapRecorder:
         routes = self._routes({tag for tag, *_ in gaps}) if gaps else {}
         keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self._task.keeps_late_events()
         live = {route.tag for route in self._spec.live_inputs}
+        newest = {(tag + producer, gap.id): gap for tag, producer, gap in gaps}
+        silent = {name for (name, _), gap in newest.items() if gap.cause == _OFFLINE and not gap.is_filled}
         for tag, producer, gap in gaps:
+            if (
+                tag + producer in silent
+                and gap.cause == _OFFLINE
+                and newest[tag + producer, gap.id].is_filled
+            ):
+                # No events have arrived: a later stage withdraws its gap, because an earlier one has it.
+                self._records.remove(tag + producer, gap.id, seen_since_ns=0)
+                continue
             is_published = gap.until_ns is None or gap.until_ns >= self._since_ns
             if not is_published:
                 # It may have ended later when this replay recorded it.
