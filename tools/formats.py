@@ -36,8 +36,11 @@ _OWN_LAYOUTS: Final = {
     "consensus": ("meshfold_consensus.",),
     "mesh": ("meshfold_mesh.",),
 }
-#: A mesh is stopped for the upgrade from this level, so no node has to understand its calls.
-_STOPPED_LEVEL: Final = 3
+#: A mesh is stopped for the upgrade from this level, so no node has to understand its calls and heartbeats.
+STOPPED_LEVEL: Final = 3
+STOPPED_RECORDS: Final = ("record call.", "record message.heartbeat")
+#: Records of that level that no later release reads.
+OBSOLETE_RECORDS: Final = ("record control.signer",)
 _LAYOUT: Final = re.compile(r'"([<>](?:(?:\d*|\{[^}"]*\})[xcbBhHiIlLqQdfs?])+)"')
 _TABLE: Final = re.compile(r"CREATE TABLE (?:IF NOT EXISTS )?([^;]*)")
 _RUST_VERSION: Final = re.compile(r"const (\w*(?:VERSION|MAGIC)\w*): [^=]+= ([^;]+);")
@@ -186,7 +189,7 @@ def differences(
         for title in sorted(recorded | actual):
             # The source code shows only the newest layouts. The files of releases test the earlier ones.
             is_compared = level == newest or title.startswith("record ")
-            if level == _STOPPED_LEVEL and title.startswith("record call."):
+            if level == STOPPED_LEVEL and title.startswith(STOPPED_RECORDS + OBSOLETE_RECORDS):
                 continue
             if is_compared and recorded.get(title) != actual.get(title):
                 yield f"{title} differs from format level {level}: {fix}"

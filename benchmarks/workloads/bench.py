@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import inspect
 import multiprocessing
 import os
@@ -22,7 +23,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import psutil
 
@@ -45,9 +46,12 @@ __all__ = (
     "Usage",
     "events_read",
     "free_port",
+    "instances",
     "on_the_beat",
     "until",
 )
+
+T = TypeVar("T")
 
 WAIT_S: Final = 300.0
 #: Names a folder. Each measurement then writes its profile there.
@@ -289,6 +293,11 @@ def _client_bytes(port: int) -> Counter[int]:
         for pid in re.findall(r"pid=(\d+)", line)[:1]:
             counts[int(pid)] += sum(map(int, re.findall(r"bytes_(?:acked|received):(\d+)", line)))
     return counts
+
+
+def instances(kind: type[T]) -> list[T]:
+    """Return the objects of a class in this process."""
+    return [item for item in gc.get_objects() if type(item) is kind]
 
 
 def free_port() -> int:

@@ -11,14 +11,13 @@ time by which entries expire, so that the store is equally full on a machine of 
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import sys
 import time
-from typing import Final, TypeVar
+from typing import Final
 
 import meshfold as mf
-from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Role, on_the_beat
+from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Role, instances, on_the_beat
 from benchmarks.workloads.kiln import Reading
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.log import DurableLog, Retention
@@ -31,8 +30,6 @@ from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.usage import PARTS
 
 __all__ = ("measure",)
-
-T = TypeVar("T")
 
 RULES: Final = """
 [streams]
@@ -53,10 +50,6 @@ FILL_HZ: Final = 3
 POLL_S: Final = 0.5
 
 
-def _instances(kind: type[T]) -> list[T]:
-    return [item for item in gc.get_objects() if type(item) is kind]
-
-
 class Fleet(Member):
     """Writes the routes of all devices, the table and the results."""
 
@@ -66,7 +59,7 @@ class Fleet(Member):
         shared = self.node.bridge.share(TABLE)
         await self.node.publish(TABLE, 900.0, until="broker", timeout=WAIT_S)
         await shared.close()
-        (self.log,) = _instances(DurableLog)
+        (self.log,) = instances(DurableLog)
         self.declared = [
             await self.log.declare(route, "at_least_once", Retention(age_s)) for route in self.routes
         ]
@@ -91,9 +84,9 @@ class Voter(Member):
     """The voter, with a view of the fleet's stream."""
 
     def open(self) -> None:
-        (self.log,) = _instances(RaftLog)
-        (self.ledger,) = (ledger for ledger in _instances(Ledger) if TABLE.address in ledger.routes)
-        self.stream = next(stream for stream in _instances(StoreStream) if stream.alias == "fleet")
+        (self.log,) = instances(RaftLog)
+        (self.ledger,) = (ledger for ledger in instances(Ledger) if TABLE.address in ledger.routes)
+        self.stream = next(stream for stream in instances(StoreStream) if stream.alias == "fleet")
         self.now_ns = 0
         usages = vars(self.ledger)["_usages"]
         expire = usages.expire
@@ -110,7 +103,7 @@ class Voter(Member):
 
     async def catch_up(self) -> None:
         last_seq = (await self.stream.info(self.ledger.head.stream)).state.last_seq
-        while self.ledger.signed.seq < last_seq:  # noqa: ASYNC110 - counting has no event
+        while self.ledger.counted.seq < last_seq:  # noqa: ASYNC110 - counting has no event
             await asyncio.sleep(POLL_S)
 
     async def expire_span(self) -> int:
@@ -131,7 +124,7 @@ class Voter(Member):
 
     async def scrub(self) -> None:
         vars(scrubber)["TURN_S"] = 0.0
-        (found,) = (item for item in _instances(scrubber.Scrubber) if self.stream in vars(item).values())
+        (found,) = (item for item in instances(scrubber.Scrubber) if self.stream in vars(item).values())
         if not await found.are_readable(self.ledger, list(self.ledger.routes)) or self.ledger.head.losses:
             raise AssertionError("the store has lost entries")
 

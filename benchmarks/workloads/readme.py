@@ -210,10 +210,6 @@ def _run(name: str, peers: tuple[type, type] | None, loads: list[_Load], *, quic
     with Bench() as bench:
         kiln, office = _start(bench, peers, quick=quick)
         for load in loads:
-            if load.hertz == 1 and peers is None:
-                # The attestations of the previous load arrive for up to a minute.
-                kiln.call("run", load.hertz, load.events)
-                office.call("expect", load.events)
             with bench.measuring(f"readme-{name}-{load.hertz}") as usage:
                 kiln.call("run", load.hertz, load.events)
                 office.call("expect", load.events)

@@ -20,6 +20,7 @@ from integration.compatibility.write import start_a_listener, write
 from meshfold.core.errors import UnsupportedFormat
 from meshfold.core.stores import EventLog, Keyspace
 from meshfold_ops.cli.app import command_tree
+from tools.formats import LEVEL_FILE, OBSOLETE_RECORDS, STOPPED_LEVEL, STOPPED_RECORDS
 
 pytestmark = pytest.mark.slow
 
@@ -195,7 +196,13 @@ def contains(new: object, old: object) -> bool:
 def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
     bodies = load(release / BODIES, dict[str, list[bytes]])
     assert {kind.split()[0] for kind in bodies} == {"record", "raft"}
+    is_stopped = int((release / LEVEL_FILE).read_text()) == STOPPED_LEVEL
     for kind, group in bodies.items():
+        # The plant does not continue unless its head is read.
+        if is_stopped and kind.startswith(
+            (*STOPPED_RECORDS, *OBSOLETE_RECORDS, "record control.stream_head")
+        ):
+            continue
         for body in group:
             old, new = understood(kind, body)
             assert contains(new, old), f"{kind}: {old} is understood as {new}"

@@ -1,6 +1,6 @@
 """The window job on plain nats-py, with only the work that Meshfold's guarantees need for each entry.
 
-It is a lower bound for each role. It has no lineage, grants, heartbeats, leases, attestations or checkpoints.
+It is a lower bound for each role. It has no lineage, grants, heartbeats, leases or checkpoints.
 """
 
 from __future__ import annotations

@@ -162,17 +162,15 @@ class VersionedCodec(Generic[T]):
 
 
 class Codec(VersionedCodec[T]):
-    """Encodes a record that is the same at all levels, so its writers need not know the mesh's level.
+    """Encodes a record in its current shape, so its writers need not know the mesh's level.
 
-    When the record changes, it needs a `VersionedCodec`, and the type checker then finds all its writers.
+    That includes a record that has changed at level 4, because a mesh stops for the upgrade to that level.
+    For any later change it needs a `VersionedCodec`, and the type checker then finds all its writers.
     """
-
-    def __init__(self, name: str, shape: type[T], encoding: Encoding = "msgpack") -> None:
-        super().__init__(name, shape, encoding)
 
     def encode(self, record: T, level: int = FIRST_LEVEL) -> bytes:
         """Encode a record."""
-        return self._encode(record)
+        return self._prefix + self._encode(record)
 
 
 def split_level(data: bytes | memoryview) -> tuple[int, bytes | memoryview]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -18,7 +17,6 @@ from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.voter.store import earlier_usages
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
-from meshfold_security.stored import Attestation
 from meshfold_testing.programs import BrokerProgram
 
 pytestmark = pytest.mark.slow
@@ -66,17 +64,9 @@ def lose_entry(mesh: SimulatedMesh, route: mf.Route[Any], bytes_min: int = 0) ->
     max(broker.store.streams.values(), key=lambda stream: stream.last_seq).remove(seq)
 
 
-def attestations(mesh: SimulatedMesh, route: mf.Route[Any]) -> list[Attestation]:
-    messages = stored_messages(mesh)[route.address]
-    return [Attestation.parse(message.data) for message in messages if b".sc." in message.subject]
-
-
 async def check_store(mesh: SimulatedMesh, route: mf.Route[Any], values: Sequence[Any]) -> None:
-    """Assert that all values are stored, attested and counted."""
-    entries = list(filter(is_entry, stored_messages(mesh)[route.address]))
+    """Assert that all values are stored and counted."""
     await mesh.advance(40)
-    attested = {digest for attestation in attestations(mesh, route) for digest in attestation.digests}
-    assert not [entry.seq for entry in entries if hashlib.sha256(entry.data).digest() not in attested]
     assert not miscounts(mesh)
     office = await mesh.start("office")
     assert sorted(hash(event.value) for event in await office.history(route)) == sorted(map(hash, values))
@@ -186,14 +176,12 @@ async def test_the_voter_continues_from_its_last_intact_position(
         await meter.publish(brief, number, until="broker")
     await mesh.advance(0.5)
     counting.numbers.clear()
-    old = [own.raw for own in attestations(mesh, WATTS) if own.first_seq <= old_seq]
     await lose_end(mesh, lost_s, *voters)
     await mesh.advance(20)
     assert 0 < len(counting.numbers) < (75 if lost_s == 3 else 130)
     await lose_end(mesh, 20, *voters)
     await mesh.advance(20)
     assert min(counting.numbers) > old_seq
-    assert [own.raw for own in attestations(mesh, WATTS) if own.first_seq <= old_seq] == old
     await check_store(mesh, WATTS, range(200))
 
 

@@ -220,7 +220,6 @@ class Contractor:
         subjects = (
             self._subjects.entries(COUNTS.address),
             self._subjects.chunk(b"chunk", COUNTS.addr),
-            self._subjects.attestations(self._tag, COUNTS.addr),
         )
         async with any_login(self._mesh) as transport:
             for subject in 5 * subjects:
@@ -308,7 +307,7 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
 
 
 @pytest.mark.real_server("what the server does with hostile messages")
-async def test_a_voter_from_a_backup_keeps_the_signed_entries_of_a_writer_that_it_does_not_know(
+async def test_a_voter_from_a_backup_keeps_the_entries_of_a_writer_that_it_does_not_know(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:

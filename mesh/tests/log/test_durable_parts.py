@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from mesh.tests.support.storing import BLOBS, COUNTS
+from mesh.tests.support.storing import COUNTS
 from meshfold.core import Graph
-from meshfold.core.errors import FrameRejected, StoreDamaged, StoreUnavailable, TransportTimeout
+from meshfold.core.errors import StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import ReaderOffset, Retention
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
@@ -26,8 +26,6 @@ from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
 from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
 from meshfold_ops.cli.store_check import StoreState, assess_store
-from meshfold_security import NodeKeys
-from meshfold_security.stored import Attestation
 
 
 @pytest.mark.seeds(range(5))
@@ -277,25 +275,6 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
         found = table([*log[trimmed:arrives], *parts, *log[arrives:]])
         ids_by_key = {one.key: (one.batch().producer, one.batch().first_seq) for one in found}
         assert ids_by_key == {key: value[2:] for key, value in model.items()}, f"seed {seed}"
-
-
-def test_an_attestation_holds_only_unchanged_and_for_its_route_producer_and_voters() -> None:
-    voter = NodeKeys.generate()
-    cluster = bytes(16)
-    producer = bytes(32)
-    raw = Attestation.sign(voter, cluster, COUNTS.addr, producer, [(3, b"a" * 32)])
-    Attestation.parse(raw).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
-    for at in range(len(raw)):
-        for changed in (raw[:at], raw[:at] + bytes([raw[at] ^ 1]) + raw[at + 1 :]):
-            with pytest.raises(FrameRejected):
-                Attestation.parse(changed).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
-    for r, pub, signer in (
-        (BLOBS, producer, voter.node_pub),
-        (COUNTS, b"x" * 32, voter.node_pub),
-        (COUNTS, producer, producer),
-    ):
-        with pytest.raises(FrameRejected):
-            Attestation.parse(raw).verify(cluster, r.addr, pub, {signer})
 
 
 def test_doctor_names_each_weak_setting_of_a_server() -> None:

@@ -392,9 +392,9 @@ async def test_sent_rows_stay_sent_if_early_sending_ends_while_the_node_is_offli
     log = Mock()
     log.current_keys.epochs.return_value = ()
     await OutboxSender(
+        me=Mock(),
         log=log,
         route=ROUTE,
-        writer=b"",
         outbox=outbox,
         declare=Mock(),
         evict=Mock(),

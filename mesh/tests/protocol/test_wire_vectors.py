@@ -21,7 +21,6 @@ from meshfold_mesh.sites.stream import InboundStream
 from meshfold_native import check_labels, report_gaps
 from meshfold_security import Identity
 from meshfold_security.derived_keys import EnrolKey
-from meshfold_security.stored import Attestation
 from meshfold_security.tunnel import LinkKey, check_statement, read_application
 from meshfold_security.voucher import Voucher
 from security.tests.make_vectors import Case
@@ -59,13 +58,6 @@ def our_label(case: Case) -> Case:
         raise Refused("ignored")
     fields, rows = found
     return EntryLabel(*fields, None if rows is None else EntryRows(*rows))._asdict()
-
-
-def our_attestation(case: Case) -> Case:
-    raw, cluster, writer = (bytes.fromhex(case[name]) for name in ("input", "cluster", "sender_pub"))
-    found = Attestation.parse(raw)
-    found.verify(cluster, Address.parse(case["address"]), writer, [*map(bytes.fromhex, case["voters"])])
-    return {"first": found.first_seq, "last": found.last_seq, "digests": sorted(found.digests)}
 
 
 def our_tunnel(case: Case) -> Case:
@@ -136,7 +128,6 @@ def our_voucher(case: Case) -> Case:
 OURS: dict[str, Callable[[Case], Case]] = {
     "entries": our_entry,
     "labels": our_label,
-    "attestations": our_attestation,
     "tunnels": our_tunnel,
     "packets": our_packet,
     "bundles": our_bundle,

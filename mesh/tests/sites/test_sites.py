@@ -57,6 +57,7 @@ from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
 from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.site_names import mirror_of
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.traces import Span, TraceQuery
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VouchRequest
 from meshfold_mesh.sites import LinkRules
@@ -343,10 +344,10 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             await grant(bergen, operator, "outsider", Action.META_READ, mirror)
             other = OpenVoucher(mirror_of(COUNTS.addr, "bodo").address, voucher, True)
             with pytest.raises(FrameRejected, match="cluster"):
-                await Vouchers(parts_of(operator).voter_client).open(other, 0)
+                await Vouchers(parts_of(operator).voter_client).open(other, StreamOffset())
             other = OpenVoucher(mirror_of(BLOBS.addr, "oslo").address, voucher, True)
             with pytest.raises(FrameRejected, match="unwrap"):
-                await Vouchers(parts_of(operator).voter_client).open(other, 0)
+                await Vouchers(parts_of(operator).voter_client).open(other, StreamOffset())
         async with bergen.node("outsider", granted=False) as outsider:
             events = collect(outsider, FROM_OSLO)
             outsider.bridge.read(FROM_OSLO)
@@ -357,7 +358,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             for node in (outsider, receiving):
                 with pytest.raises(GrantDenied):
                     await Vouchers(parts_of(node).voter_client).open(
-                        OpenVoucher(mirror.address, voucher, True), 0
+                        OpenVoucher(mirror.address, voucher, True), StreamOffset()
                     )
 
 

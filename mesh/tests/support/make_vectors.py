@@ -5,7 +5,6 @@ Run it after a change of a format: `python -m mesh.tests.support.make_vectors`.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -25,7 +24,7 @@ from meshfold_security import Header, KeyTree
 from meshfold_security.derived_keys import EnrolKey
 from meshfold_security.issuer import Issuer
 from meshfold_security.linked_frames import link_to
-from meshfold_security.stored import Attestation, stored_address
+from meshfold_security.stored import stored_address
 from meshfold_security.tunnel import Card, LinkKey, Tunnel, write_application
 from meshfold_security.voucher import Voucher, sign_membership
 from security.tests.make_vectors import Case, case, changed, flip, main, node_keys
@@ -137,42 +136,6 @@ def label_cases() -> list[Case]:
         one("another size", None, "ignored", size=301),
         one("another subject", None, "ignored", subject=subject + "s"),
     ]
-
-
-def attestation_cases() -> list[Case]:
-    mesh = Mesh()
-    writer = mesh.edge.keys.node_pub
-    entries = [(seq, hashlib.sha256(bytes(seq)).digest()) for seq in (3, 5, 8)]
-    raw = Attestation.sign(mesh.voter.keys, CLUSTER, SECRET, writer, entries)
-    context: Case = plain(
-        {
-            "cluster": CLUSTER,
-            "address": SECRET.text,
-            "sender_pub": writer,
-            "voters": [mesh.voter.keys.node_pub],
-        }
-    )
-    rows: list[tuple[str, bytes, Any]] = [
-        (
-            "three entries",
-            raw,
-            {"first": 3, "last": 8, "digests": sorted(digest.hex() for _, digest in entries)},
-        ),
-        ("another magic", flip(raw, 0), "magic"),
-        ("another version", flip(raw, 2), "version"),
-        ("another cluster", flip(raw, 3), "route"),
-        ("another route", flip(raw, 19), "route"),
-        ("another writer", flip(raw, 51), "route"),
-        ("1,025 entries", changed(raw, 99, 4, 1), "limit"),
-        ("another entry", flip(raw, 101), "sig"),
-        ("cut off", raw[:-1], "short"),
-        (
-            "signed by the writer",
-            Attestation.sign(mesh.edge.keys, CLUSTER, SECRET, writer, entries),
-            "member",
-        ),
-    ]
-    return [case(name, data, expect, **context) for name, data, expect in rows]
 
 
 def report_cases() -> list[Case]:
@@ -442,7 +405,6 @@ def voucher_cases() -> list[Case]:
 MAKERS: dict[str, Callable[[], list[Case]]] = {
     "entries": entry_cases,
     "labels": label_cases,
-    "attestations": attestation_cases,
     "progress-reports": report_cases,
     "tunnels": tunnel_cases,
     "packets": packet_cases,

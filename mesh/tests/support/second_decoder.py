@@ -173,23 +173,6 @@ def label(case: Fields) -> Fields:
     return found | {"rows": rows if len(fields) > 72 else None}
 
 
-def attestation(case: Fields) -> Fields:
-    raw = bytes.fromhex(case["input"])
-    cursor = Cursor(raw)
-    magic, version, cluster, route, writer, first, last, count = cursor.numbers(">2sB16s32s32sQQH")
-    need(magic == b"SC", "magic")
-    need(version == 1, "version")
-    need(count <= 1024, "limit")
-    digests = [cursor.take(32) for _ in range(count)]
-    voter, signature = cursor.numbers(">32s64s")
-    cursor.end()
-    need((cluster.hex(), writer.hex()) == (case["cluster"], case["sender_pub"]), "route")
-    need(route == sha(case["address"].encode()), "route")
-    need(voter.hex() in case["voters"], "member")
-    signed(voter, b"MF1 stored", raw[:-64], signature)
-    return {"first": first, "last": last, "digests": sorted(digests)}
-
-
 class Postcard(Cursor):
     def uint(self, highest: int = 2**64 - 1) -> int:
         value = 0
@@ -394,7 +377,6 @@ def voucher(case: Fields) -> Fields:
 DECODERS: dict[str, Callable[[Fields], Fields]] = {
     "entries": entry,
     "labels": label,
-    "attestations": attestation,
     "progress-reports": progress_report,
     "tunnels": tunnel,
     "packets": packet,

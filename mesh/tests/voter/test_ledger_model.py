@@ -1,4 +1,4 @@
-"""The ledger charges, attests and removes the messages that a model expects, also after a crash."""
+"""The ledger charges, cuts off and removes the messages that a model expects, also after a crash."""
 
 from __future__ import annotations
 
@@ -39,8 +39,7 @@ from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, S
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Capability
 from meshfold_security.grant_store import GrantStore, Policy
-from meshfold_security.stored import Attestation
-from security.tests.parties import CLUSTER, NOW_MS, Mesh, Party
+from security.tests.parties import CLUSTER, NOW_MS, Mesh
 
 pytestmark = pytest.mark.slow
 
@@ -99,11 +98,13 @@ class MemoryStream:
         self.ahead_ms = 0
         self.max_bytes: int | None = None
         self.reads = 0
+        self.is_clustered = False
 
     async def info(self, name: str) -> Any:
         return parts(
             state=parts(last_seq=self.last_seq),
             settings=parts(max_bytes=self.max_bytes),
+            cluster=None,
             removed=self.last_seq - len(self.messages),
             now_ns=(self.jetstream.now_ms + self.ahead_ms) * 10**6,
         )
@@ -115,9 +116,8 @@ class MemoryStream:
         self.reads += 1
         return len(self.matching(SUBJECTS.entries(address)))
 
-    async def message(self, name: str, seq: int = 0, last_by_subj: str = "") -> StreamMessage | None:
-        assert seq or last_by_subj
-        return self.messages.get(seq or max(self.matching(last_by_subj), default=0))
+    async def message(self, name: str, seq: int) -> StreamMessage | None:
+        return self.messages.get(seq)
 
     async def delete(self, name: str, seq: int) -> None:
         self.messages.pop(seq, None)
@@ -156,8 +156,12 @@ class Model:
         self.secrets: dict[str, bytes] = {}
         #: the messages that the stream must keep, by number
         self.kept: dict[int, Charge] = {}
-        self.accepted: set[bytes] = set()
-        self.attested = Counter[bytes]()
+        #: the entries that were stored, by number
+        self.entries: dict[int, tuple[StreamMessage, EntryLabel]] = {}
+        #: the numbers of those that their writers were not authorized to store
+        self.unauthorized: set[int] = set()
+        #: the epoch that was announced when each was stored
+        self.epochs: dict[int, int] = {}
         self.address = PLAIN
         self.writer = self.mesh.edge
         self.writer_run = 1
@@ -197,33 +201,26 @@ class Model:
         headers_bytes = HEADERS_BYTES + len(f"Nats-Msg-Size: {size}\r\n")
         message = StreamMessage(seq, self.now_ms * 10**6, subject, data, headers, 0, headers_bytes)
         self.stream.messages[seq] = message
+        if subject == SUBJECTS.entries(self.address):
+            self.entries[seq] = message, label
+            self.epochs[seq] = self.real.positions.position.epoch
         return message
 
-    def keep(self, message: StreamMessage, events: int = 3, payer: Party | None = None) -> StreamMessage:
+    def keep(self, message: StreamMessage, events: int = 3) -> StreamMessage:
         address = message.subject.split(".", 4)[4]
-        account = "@ship" if address == MIRROR else (payer or self.writer).identity.name
+        account = "@ship" if address == MIRROR else self.writer.identity.name
         size_bytes = 34 + len(message.subject) + HEADERS_BYTES + int(message.headers["Nats-Msg-Size"])
         self.kept[message.seq] = Charge(address, account, size_bytes, events)
         return message
 
-    def accept(self, message: StreamMessage, events: int = 3) -> StreamMessage:
-        self.accepted.add(digest_of(message))
-        return self.keep(message, events)
-
     def drop(self, address: str) -> None:
         self.kept = {seq: charge for seq, charge in self.kept.items() if charge.address != address}
+        self.entries = {
+            seq: entry for seq, entry in self.entries.items() if not entry[0].subject.endswith(address)
+        }
 
     def chunk_subject(self) -> str:
         return SUBJECTS.chunk(b"name", Address.parse(self.address))
-
-    async def store(self, subject: str, record: bytes, *_: object) -> tuple[int, bytes]:
-        """Store an attestation for the ledger."""
-        attestation = Attestation.parse(record)
-        self.attested.update(attestation.digests)
-        payer = self.mesh.edge if attestation.producer_pub == self.mesh.edge.keys.node_pub else self.mesh.hub
-        return self.keep(
-            self.append(subject, data=record, writer=self.mesh.voter.keys.tag), 0, payer
-        ).seq, b""
 
     async def count(self) -> None:
         if messages := [
@@ -268,27 +265,39 @@ class Model:
     async def settle(self) -> None:
         await self.count()
         await self.real.settle()
-        assert self.attested.keys() == self.accepted
-        assert self.real.signed == self.real.counted and not self.real.urgent
-        await self.count()
+        assert not self.real.urgent
 
     async def save(self) -> None:
         await self.settle()
-        await self.real.settle(attest=False)
         await self.real.purger.purge_oldest()
         for address in ROUTES:
             await self.real.purger.purge(address)
         await self.real.save()
-        assert self.real.saved_seq == self.real.counted.seq
+        await self.real.announce_saved()
+        assert self.real.positions.position.saved_seq == self.real.counted.seq
         assert self.stream.messages.keys() == self.kept.keys()
+        self.check_entries()
+
+    def check_entries(self) -> None:
+        """Readers accept the entries that are kept, and no writer takes another one for confirmed."""
+        position = self.real.positions.position
+        for seq, (message, label) in self.entries.items():
+            is_copy = label.incarnation in self.rejected_copies
+            cut_offs = self.real.cut_offs(message.subject.split(".", 4)[4], label.writer)
+            is_cut_off = any(own.covers(message.stream_offset, is_rejected_copy=is_copy) for own in cut_offs)
+            if seq in self.kept:
+                assert not is_cut_off
+            else:
+                assert is_cut_off or seq not in self.unauthorized
+                assert self.epochs[seq] != position.epoch or seq <= dict(position.rejected)[label.writer]
 
     async def write(self) -> None:
         tag = self.writer.keys.tag
-        first = self.accept(self.append(rows=None))
+        first = self.keep(self.append(rows=None))
         chunk = self.keep(self.append(self.chunk_subject()), 0)
         is_new_run = self.random.random() < 0.5
         self.writer_run += is_new_run
-        last = self.accept(self.append())
+        last = self.keep(self.append())
         chunk = self.keep(self.append(chunk.subject, run=self.writer_run - is_new_run), 0)
         await self.count()
         usage = self.real.usage(self.address)
@@ -297,25 +306,22 @@ class Model:
         assert usage.recorded.last_row(tag)[0] == last.seq
         assert self.real.last_run(self.address, tag) == self.writer_run
         assert self.real.last_run(self.address, bytes(8)) == 0
-        await self.real.settle(attest=False)
-        assert self.real.signed.seq < first.seq
         await self.random.choice([self.real.save, self.real.save_usages, self.settle, self.count])()
 
     async def write_foreign(self) -> None:
         await self.settle()
-        original = self.accept(self.append())
-        attestations = SUBJECTS.attestations(self.writer.keys.tag, Address.parse(self.address))
+        original = self.keep(self.append())
         defects: list[dict[str, Any]] = [
             {"number": original.seq},
             {"incarnation": REJECTED_COPY},
             {"size": OVER_QUOTA_BYTES},
-            {"subject": attestations},
-            {"subject": attestations, "writer": self.mesh.voter.keys.tag, "size": 10**9},
-            {"subject": attestations, "writer": self.mesh.voter.keys.tag, "run": 0, "number": 0},
+            {"subject": f"{SUBJECTS.root}.sc.{self.writer.keys.tag.hex()}.{self.address}"},
             {"subject": f"{SUBJECTS.root}.s.wrong.{self.address}"},
             {"subject": SUBJECTS.entries(self.address + "x")},
         ]
-        self.append(**self.random.choice(defects))
+        defect = self.random.choice(defects)
+        if (seq := self.append(**defect).seq) and "incarnation" in defect:
+            self.unauthorized.add(seq)
         await self.count()
         assert not self.real.urgent
         message = self.append()
@@ -332,13 +338,14 @@ class Model:
     async def lose_ownership(self) -> None:
         await self.save()
         await self.real.has_same_messages()
-        last = self.accept(self.append())
+        last = self.keep(self.append())
         self.revoke(self.writer.grant.hash)
         self.now_ms += 1
         await self.real.has_same_messages()
         late = self.append()
         # The broker's clock is behind, but the ledger has seen the end of the stream after the revocation.
-        self.stream.messages[late.seq] = late._replace(time_ns=last.time_ns)
+        late = self.stream.messages[late.seq] = late._replace(time_ns=last.time_ns)
+        self.entries[late.seq] = late, self.entries[late.seq][1]
         chunk = self.append(self.chunk_subject())
         await self.settle()
         await self.real.save()
@@ -346,30 +353,39 @@ class Model:
         assert late.seq in self.stream.messages and chunk.seq not in self.stream.messages
         if self.random.random() < 0.5:
             self.revoke()
-            self.accept(late, 0)
-            self.accept(self.append())
+            self.keep(late, 0)
+            self.keep(self.append())
             await self.count()
             assert self.has_indexed(late)
         else:
+            self.unauthorized.add(late.seq)
             await self.crash_and_reopen()
             self.now_ms += 2001
         await self.save()
         self.revoke()
 
-    async def reject_copy_after_attestation(self) -> None:
+    async def reject_copy_after_save(self) -> None:
         incarnation = self.random.randbytes(8)
-        message = self.accept(self.append(incarnation=incarnation))
-        await self.settle()
+        self.keep(self.append(incarnation=incarnation))
+        await self.count()
+        await self.random.choice([self.save, self.real.save_usages])()
         self.rejected_copies.add(incarnation)
         await self.crash_and_reopen()
+        for _ in range(2):
+            self.unauthorized.add(self.append(incarnation=incarnation).seq)
+            self.keep(self.append())
         await self.save()
-        assert self.attested[digest_of(message)] == 1
+
+    async def lose_uncounted_entry(self) -> None:
+        del self.stream.messages[self.append().seq]
+        self.keep(self.append())
+        await self.save()
 
     async def inherit_messages(self) -> None:
         """What an earlier generation has left in the stream needs neither a grant nor a quota."""
-        await self.save()
         self.append(incarnation=REJECTED_COPY)
-        message = self.accept(self.append(size=OVER_QUOTA_BYTES))
+        await self.save()
+        message = self.keep(self.append(size=OVER_QUOTA_BYTES))
         await self.catalog.put_head(structs.replace(self.head, cleaned_ns=message.time_ns))
         await self.crash_and_reopen()
         assert self.has_indexed(message)
@@ -383,10 +399,10 @@ class Model:
 
     async def exceed_size(self) -> None:
         await self.save()
-        overhead = self.kept[self.accept(self.append(size=0)).seq].size_bytes
+        overhead = self.kept[self.keep(self.append(size=0)).seq].size_bytes
         used = sum(charge.size_bytes for charge in self.kept.values() if charge.address == self.address)
         excess = self.random.randrange(2)
-        self.accept(self.append(size=SIZE_BYTES + SIZE_BYTES // 8 - used - overhead + excess))
+        self.keep(self.append(size=SIZE_BYTES + SIZE_BYTES // 8 - used - overhead + excess))
         await self.count()
         assert self.real.urgent == excess
         if not excess:
@@ -403,10 +419,11 @@ class Model:
             await self.real.has_same_messages()
             await self.real.expire()
         self.kept.clear()
+        self.entries.clear()
         await self.save()
 
     async def stay_idle(self) -> None:
-        self.accept(self.append())
+        self.keep(self.append())
         await self.settle()
         await self.real.has_same_messages()
         await self.save()
@@ -419,10 +436,10 @@ class Model:
 
     async def trim(self) -> None:
         await self.save()
-        uncounted = self.accept(self.append())
+        uncounted = self.keep(self.append())
         await self.real.trim(self.address, await self.real.end_seq(), uncounted.seq)
         self.drop(self.address)
-        first = self.accept(self.append())
+        first = self.keep(self.append())
         await self.save()
         assert self.real.usage(self.address).mark == uncounted.seq
         assert not await self.real.lacks(self.address, uncounted.seq, b"")
@@ -432,7 +449,7 @@ class Model:
 
     async def remove_route(self) -> None:
         tag = self.writer.keys.tag
-        last = self.accept(self.append())
+        last = self.keep(self.append())
         await self.save()
         await self.real.remove(self.address)
         self.real.check_invariants()
@@ -472,7 +489,7 @@ class Model:
 
     async def lose_messages(self) -> None:
         real = self.real
-        messages = [self.accept(self.append()) for _ in range(MIRRORED_MAX + 1)]
+        messages = [self.keep(self.append()) for _ in range(MIRRORED_MAX + 1)]
         last = messages[-1]
         await self.count()
         assert await real.lacks(self.address, last.seq, b"other")
@@ -493,8 +510,8 @@ class Model:
     async def lose_stream(self) -> None:
         for self.address in (PLAIN, LATEST):
             await self.remove_route()
-            self.accept(self.append())
-            self.accept(self.append())
+            self.keep(self.append())
+            self.keep(self.append())
         await self.count()
         await self.real.save_usages()
         await self.catalog.put_head(StreamHead("stream", "second", self.real.counted))
@@ -526,12 +543,17 @@ class Model:
         assert self.kept.keys() <= self.stream.messages.keys()
 
     async def run(self) -> None:
-        await self.catalog.put_signer(self.mesh.voter.keys.node_pub)
         for address in ROUTES:
             await self.declare(address)
         steps = [self.write, self.write_foreign, self.crash_and_reopen] * 3
-        steps += [self.lose_ownership, self.reject_copy_after_attestation, self.inherit_messages, self.trim]
-        steps += [self.exceed_size, self.exceed_age, self.stay_idle, self.remove_route]
+        steps += [self.lose_ownership, self.reject_copy_after_save, self.inherit_messages, self.trim]
+        steps += [
+            self.exceed_size,
+            self.exceed_age,
+            self.stay_idle,
+            self.remove_route,
+            self.lose_uncounted_entry,
+        ]
         with patch.object(asyncio.get_running_loop(), "time", lambda: self.now()[1] / 1e9):
             await self.crash_and_reopen()
             assert self.real.saved_seq == 0
@@ -562,7 +584,6 @@ class Traffic(Model):
         self.labels: dict[str, dict[str, Any]] = {address: {"schema_tag": b"same"} for address in ROUTES}
 
     async def open(self) -> None:
-        await self.catalog.put_signer(self.mesh.voter.keys.node_pub)
         for address in ROUTES:
             await self.declare(address)
         await self.crash_and_reopen()
@@ -656,7 +677,7 @@ class Traffic(Model):
                     states += [to_builtins(real.usage(address)) for address in ROUTES]
                 await self.disturb()
             await self.real.settle()
-        return [*states, self.attested, self.stream.messages]
+        return [*states, self.real.positions.position.rejected, self.stream.messages]
 
 
 @settings(max_examples=12)
@@ -671,17 +692,15 @@ def test_any_batches_and_sums_give_the_same_ledger_as_single_entries(seed: int) 
         assert state == expected
 
 
-async def test_a_sum_outlasts_batches_and_a_full_batch_gets_no_other_writer_attested() -> None:
+async def test_a_sum_outlasts_batches() -> None:
     traffic = Traffic(0)
     await traffic.open()
     with patch.object(RouteUsage, "add", autospec=True, side_effect=RouteUsage.add) as add:
         for traffic.address in [PLAIN, PLAIN, OTHER, MIRROR] * 32:
             await traffic.real.count([traffic.entry()])
-            await traffic.real.settle(attest=False)
+            await traffic.real.settle()
         assert [traffic.real.usage(address).entries for address in (PLAIN, OTHER, MIRROR)] == [64, 32, 32]
     assert add.call_count == 2 * 3
-    assert traffic.attested.total() == 64
-    assert not traffic.real.signed.seq
 
 
 async def test_expiry_waits_for_the_next_save_unless_a_writer_is_near_its_quota() -> None:
@@ -693,7 +712,7 @@ async def test_expiry_waits_for_the_next_save_unless_a_writer_is_near_its_quota(
     for entries in (1, 2, 3, 1):
         await real.count([traffic.entry(size=10_000)])
         await real.expire_near_quota()
-        await real.settle(attest=False)
+        await real.settle()
         assert real.usage(PLAIN).entries == entries
     assert traffic.catalog.usage(PLAIN, real.head.generation).floor_seq == real.counted.seq
     assert not real.quotas.nodes_near_quota()

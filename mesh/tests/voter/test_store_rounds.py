@@ -1,4 +1,4 @@
-"""How often the leading voter attests and saves, and what users see when it falls behind."""
+"""How often the leading voter saves, and what users see when it falls behind."""
 
 from __future__ import annotations
 
@@ -13,12 +13,10 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_core.errors import StoreUnavailable
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.client.proofs import Proofs
+from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.voter.store import ledger, round_limiter, stream_monitor
-from meshfold_mesh.voter.store.attester import Attester
 from meshfold_mesh.voter.store.counting_lag import CountingLag
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.round_limiter import RoundLimiter
@@ -69,20 +67,6 @@ async def test_a_fast_writer_does_not_wait_for_the_regular_save(
     assert edge.bridge.share(WATTS).counters["unconfirmed"] <= 9
 
 
-async def test_events_expire_while_the_store_is_too_full_for_attestations(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    route = mf.route("edge/meter/volts", int, retention="8s")
-    edge = await simulated_mesh.start("edge")
-    with patch.object(
-        Attester, "_sign", side_effect=StoreUnavailable("full", path="jetstream", because="full")
-    ):
-        await edge.publish(route, 1, until="broker")
-        await simulated_mesh.advance(16)
-        state = (await edge.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
-    assert state is not None and state.expired_events
-
-
 async def test_a_voter_that_is_behind_is_reported_and_not_polled(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,9 +93,9 @@ async def test_a_voter_that_is_behind_is_reported_and_not_polled(
     assert not (await mesh.status()).problems
     with patch.object(Ledger, "count", count_slowly):
         await publish_for(mesh, edge, 60, WATTS)
-        with calls_of(Proofs, "search") as search, calls_of(Attester, "_sign") as sign:
+        with calls_of(DurableLog, "entry_state") as asked:
             await publish_for(mesh, edge, 120, WATTS)
-        assert search.call_count <= 6 and sign.call_count <= 5
+        assert asked.call_count <= 2
         problems = str((await mesh.status()).problems)
         assert "s behind in counting" in problems and "edge/meter/watts" in problems
         assert await lag() is None

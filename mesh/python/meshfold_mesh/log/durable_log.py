@@ -32,14 +32,15 @@ from meshfold_mesh.log.client.entry_reader import RETRY_S, EntryReader
 from meshfold_mesh.log.client.jetstream import JetStream
 from meshfold_mesh.log.client.last_entries import LastEntries
 from meshfold_mesh.log.client.producer_groups import ProducerGroups
-from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.puller import Downlink
 from meshfold_mesh.log.client.quota_tracker import QuotaTracker
 from meshfold_mesh.log.client.range_reader import RangeReader
+from meshfold_mesh.log.client.route_states import RouteStates
 from meshfold_mesh.log.client.schemas import SchemaCache
 from meshfold_mesh.log.client.store_watch import StoreWatch
 from meshfold_mesh.log.client.store_watches import StoreWatches
 from meshfold_mesh.log.client.vouchers import Vouchers
+from meshfold_mesh.log.client.writers import Writers
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.resealer import Resealer
 from meshfold_mesh.log.disk.restores import Restores
@@ -101,6 +102,7 @@ from meshfold_mesh.protocol.store import (
     list_routes,
 )
 from meshfold_mesh.protocol.stored_rows import DURABLE_ROWS, StoredRowsQuery, StoredRowsResponse
+from meshfold_mesh.protocol.stream_position import DURABLE_ENTRY, EntryQuery, EntryState
 from meshfold_mesh.protocol.streams import alias_of
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rpc.requester import Requester
@@ -163,19 +165,20 @@ class DurableLog:
         self.current_keys = Resealer(me, sealing, trust.secrecy, earlier_keys)
         self.jetstream = JetStream(me, connection)
         self.downlink = Downlink(connection.transport, partial(voters.ask_once, DURABLE_PULL))
-        self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
+        self.writers = Writers(me.clock, trust.directory, trust.book, trust.starts, voters)
+        self.route_states = RouteStates(voters)
         self.groups = ProducerGroups(trust.book, voters)
         self.supersessions = KnownSupersessions()
         #: the addresses of the routes on which this run uses `node.bridge.append`
         self.appended: set[str] = set()
         #: The last entries that `append` has stored.
-        self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
+        self.last_entries = LastEntries(self.jetstream, voters)
         self.opener = StoredFrameOpener(
             me=me,
             trust=trust,
             sealing=sealing,
             policy_sync=policy_sync,
-            proofs=self.proofs,
+            writers=self.writers,
             problems=diagnostics.problems,
             schemas=SchemaCache(voters),
             earlier_keys=earlier_keys,
@@ -470,11 +473,14 @@ class DurableLog:
         """Return a reader of the entries of routes as they are stored: encrypted and unverified."""
         start = offset or ReaderOffset()
         routes = [route for route in routes if not route.local]
+        first_after = start.stream_offset
 
         async def create(inbox: str, after: StreamOffset) -> FollowResponse:
             if not routes:
                 return FollowResponse(0, is_bypassed=True)
-            matches = await self._states_of_matches(routes, start.partitions)
+            # A reader that continues has met the writers already.
+            is_first = after == first_after
+            matches = await self._states_of_matches(routes, start.partitions, writers=is_first)
             addresses = [route.address for route in routes]
             query = FollowRoutes(
                 addresses,
@@ -505,7 +511,7 @@ class DurableLog:
     async def _create_consumer(self, query: FollowRoutes) -> FollowResponse:
         following = await self._voters.ask(DURABLE_FOLLOW, query)
         for writer in following.writers:
-            self.proofs.learn(writer)
+            self.writers.learn(writer)
         self.supersessions.learn(following.supersessions)
         return following
 
@@ -560,14 +566,21 @@ class DurableLog:
         return await self._states_of_matches([route], {}, layouts=True) or {route.address: state}
 
     async def _states_of_matches(
-        self, routes: Sequence[Route[Any]], partitions: Mapping[str, Partition], *, layouts: bool = False
+        self,
+        routes: Sequence[Route[Any]],
+        partitions: Mapping[str, Partition],
+        *,
+        layouts: bool = False,
+        writers: bool = False,
     ) -> dict[str, RouteState]:
         """Return the stored routes that placeholders match, by address. Their keys are fetched meanwhile."""
         states: dict[str, RouteState] = {}
         ask = partial(self._voters.ask, DURABLE_ROUTES)
         for route in (route for route in routes if route.placeholders):
-            query = ListRoutes("", route.addr.pattern, True, layouts, partitions.get(route.address))
+            query = ListRoutes("", route.addr.pattern, True, layouts, partitions.get(route.address), writers)
             for listed in await list_routes(ask, query):
+                if listed.writer is not None:
+                    self.writers.offer(listed.address, listed.writer)
                 if listed.state is not None:
                     states[listed.address] = listed.state
                     self._trust.wildcard_routes.want("m", parse_address(listed.address))
@@ -670,7 +683,7 @@ class DurableLog:
             opener=self.opener,
             sites=self._sites,
             groups=self.groups,
-            proofs=self.proofs,
+            route_states=self.route_states,
             reject=self._diagnostics.refusals.reject if counts_rejections else lambda *_: None,
             entries=entries,
             routes=routes,
@@ -693,9 +706,16 @@ class DurableLog:
         """Return what was purged of this node's events. It raises the errors of `VoterClient.ask`."""
         return await self._voters.ask(DURABLE_TOMBSTONE, TombstoneQuery(address.text))
 
-    async def stored_rows(self, address: Address, outbox: int) -> StoredRowsResponse:
+    async def stored_rows(self, address: Address, outbox: int, *, is_refill: bool) -> StoredRowsResponse:
         """Return which rows of an outbox the stream has. It raises the errors of `VoterClient.ask`."""
-        return await self._voters.ask(DURABLE_ROWS, StoredRowsQuery(address.text, outbox.to_bytes(8)))
+        query = StoredRowsQuery(address.text, outbox.to_bytes(8), is_refill)
+        return await self._voters.ask(DURABLE_ROWS, query)
+
+    async def entry_state(self, query: EntryQuery) -> EntryState:
+        """Return whether the stream has an entry of this node. It raises the errors of `VoterClient.ask`."""
+        state = await self._voters.ask(DURABLE_ENTRY, query)
+        self.watch.learn(state.position)
+        return state
 
     async def first_offset_for(self, site: str, route: Route[Any]) -> ReaderOffset:
         """Return an offset that counts as missed what has expired since the rules send a route to a site.
@@ -721,7 +741,7 @@ class DurableLog:
         return (
             state is not None
             and state.is_newer_than(route.schema.version)
-            and (route.addr.site is not None or self.proofs.owns(route.addr, batch.sender))
+            and (route.addr.site is not None or self.writers.owns(route.addr, batch.sender))
         )
 
     async def routes(self, patterns: Sequence[str] = (">",)) -> list[ListedRoute]:

@@ -1,7 +1,7 @@
 """Entries: the messages of a durable route in the stream. docs/reference/wire.md describes their format.
 
 An entry contains one or more frames from one writer. Its label is a NATS header, which lets the voters count
-and countersign the entry without receiving the frames.
+the entry without receiving the frames.
 """
 
 from __future__ import annotations
@@ -481,7 +481,7 @@ class EntryLabel(NamedTuple):
     number: int
     events: int
     digest: bytes
-    #: The incarnation of the writer's process, so that a rejected copy of the node gets no attestation.
+    #: The incarnation of the writer's process, so that the voters can tell a rejected copy of the node.
     incarnation: bytes = bytes(8)
     #: The schema of its frames, so that the voters keep the description.
     schema_tag: bytes = ANY_SCHEMA

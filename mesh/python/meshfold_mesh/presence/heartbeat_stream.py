@@ -53,9 +53,9 @@ def _fixed(heartbeat: Heartbeat) -> tuple[object, ...]:
     )
 
 
-def announced(groups: list[GroupRow]) -> list[tuple[int, bytes]]:
+def announced(groups: list[GroupRow]) -> list[object]:
     """Return what `StoreWatch` and `PolicySync` need of a heartbeat, so that a pulse never hides a change."""
-    return [(row.store_version, row.policy) for row in groups]
+    return [(row.streams, row.generation_version, row.policy) for row in groups]
 
 
 class HeartbeatWriter:

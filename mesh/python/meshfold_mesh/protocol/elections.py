@@ -9,6 +9,8 @@ import msgspec
 from meshfold_consensus import election_address
 from meshfold_mesh.protocol.access import Access, Administers, Derived, HoldsAnyGrant, Leads, OnConsumer
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
+from meshfold_mesh.protocol.stream_position import StreamPosition
+from meshfold_mesh.protocol.streams import STREAMS_MAX
 from meshfold_mesh.protocol.subjects import GROUP
 
 __all__ = (
@@ -113,9 +115,9 @@ class GroupRow(Record, frozen=True, omit_defaults=True):
     commit: Count
     token: str | None
     voters: tuple[str, ...] = ()
-    #: for the control log: increases when the store has a new generation, attestations or quotas
-    store_version: Count = 0
-    #: for the control log: changes with a generation or the quotas, but not with attestations
+    #: for the control log, in the heartbeats of its leader
+    streams: Annotated[tuple[StreamPosition, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
+    #: for the control log: changes with the generation of a stream, and with the quotas
     generation_version: Count = 0
     #: in the heartbeats of a single voter: `PolicyRecord.confirmation` of the current policy
     policy: bytes = b""

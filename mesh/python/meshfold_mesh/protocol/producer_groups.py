@@ -10,6 +10,7 @@ import msgspec
 from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.access import Access, OnConsumer, OnRoutes, UsesStore, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
+from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.paging import RouteName
 from meshfold_mesh.protocol.store import StreamOffset
 
@@ -80,8 +81,8 @@ class GroupsQuery(Record, frozen=True):
 class WriterGroups(Record, frozen=True):
     """The groups of a writer."""
 
-    #: each with the end of the membership in ns by the broker's clock, or 0 if it has not ended
-    groups: Annotated[list[tuple[_Tag, int]], msgspec.Meta(max_length=GROUPS_MAX)] = []
+    #: each with its cut-off, if the membership has ended
+    groups: Annotated[list[tuple[_Tag, CutOff | None]], msgspec.Meta(max_length=GROUPS_MAX)] = []
     #: the list is complete for all entries up to this one
     complete_to: StreamOffset = StreamOffset()
 

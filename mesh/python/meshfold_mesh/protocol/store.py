@@ -11,7 +11,6 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, Secrecy
-from meshfold_core.record_codec import EarlierShape
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.base.durations import duration_text
@@ -28,8 +27,6 @@ __all__ = (
     "DURABLE_DECLARE",
     "DURABLE_DRY_RUN",
     "DURABLE_FOLLOW",
-    "DURABLE_GENERATION",
-    "DURABLE_PROVE",
     "DURABLE_PULL",
     "DURABLE_QUOTA",
     "DURABLE_RELEASE",
@@ -57,15 +54,12 @@ __all__ = (
     "ExpiredWriter",
     "FollowResponse",
     "FollowRoutes",
-    "Generation",
     "GenerationQuery",
     "IndexPart",
     "ListRoutes",
     "ListedRoute",
     "LostRange",
     "NodeUsage",
-    "Proof",
-    "ProofQuery",
     "PullEntries",
     "Quota",
     "ReleaseConsumer",
@@ -442,6 +436,8 @@ class ListRoutes(Record, frozen=True):
     layouts: bool = False
     #: list only the routes of this partition
     partition: Partition | None = None
+    #: whether to include each route's `writer`. It needs `states`
+    writers: bool = False
 
 
 class ListedRoute(Record, frozen=True):
@@ -453,6 +449,8 @@ class ListedRoute(Record, frozen=True):
     state: RouteState | None = None
     #: for a mirror, that of the route at its own site
     home_retention: Retention = Retention()
+    #: the one that has stored the newest entry, unless its record is unusually large
+    writer: Writer | None = None
 
 
 class RoutePage(Record, frozen=True):
@@ -472,21 +470,14 @@ class GenerationQuery(Record, frozen=True):
     route: str
 
 
-class Generation(Record, frozen=True):
-    """As in `DeclareResponse`."""
+class FollowResponse(Record, frozen=True):
+    """A new JetStream consumer."""
 
-    generation: str
-    quota: Quota | None = None
-    #: the attestations of the entries up to this one are stored, and the control log has counted them
-    attested_seq: int = 0
-
-
-class _FollowResponseV3(Record, frozen=True):
     #: the number of messages that were pending when it was created
     backlog: int
     since_ns: int = 0
     routes: dict[str, RouteState] = msgspec.field(default_factory=dict[str, RouteState])
-    #: some of the writers; `durable_prove` names the others
+    #: some of the writers; `durable_writer` names the others
     writers: list[Writer] = msgspec.field(default_factory=list[Writer])
     #: the stream for `durable_pull`; empty for a push consumer
     pull_from: str = ""
@@ -499,46 +490,8 @@ class _FollowResponseV3(Record, frozen=True):
     #: True if new rules can still move its routes to another stream, and the voters could not delete it then,
     #: because a degraded cluster does not list it. While it delivers nothing, the reader replaces it
     is_temporary: bool = False
-
-
-class FollowResponse(_FollowResponseV3, frozen=True):
-    """A new JetStream consumer."""
-
     #: the retired writers of which an operator has confirmed that they have no unsent events
     confirmed: list[_Tag] = []
-
-
-class ProofQuery(Record, frozen=True):
-    """The query `durable_prove`: the attestation of the entry `seq`, searched after the message `after`."""
-
-    route: str
-    producer: _Tag
-    seq: Count
-    after: Count
-    #: if set, the response is `pending` only if the stream has an entry with this digest at that position,
-    #: and the voters do not attest it earlier for this query
-    digest: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    #: whether the requester is blocked until the proof `is_saved`, so that the voters should not wait for
-    #: their next checkpoint
-    is_urgent: bool = False
-
-
-class Proof(Record, frozen=True):
-    """The result of a `ProofQuery`.
-
-    `pending`: the voters have not reached the entry yet. `more`: query again with `after`. `expired`:
-    retention has removed the entry.
-    """
-
-    result: Literal["found", "none", "pending", "more", "expired"]
-    writer: Writer | None = None
-    attestation: bytes = b""
-    after: int = 0
-    #: whether the control log has counted the attestation. Only then do the voters detect every loss of it or
-    #: of its entries
-    is_saved: bool = False
-    #: for `seq` 0: the identity of the producer, if it has stored retirements as a voter
-    voter: bytes = b""
 
 
 class TrimRequest(ChangeRequest, frozen=True):
@@ -640,8 +593,6 @@ DURABLE_FOLLOW: Final = Call(
     changes_mesh=False,
     work=500,
     access=Access(UsesStore("routes"), scope="Only entries from the time of the sender's permission"),
-    response_since=4,
-    earlier_responses=[EarlierShape(3, _FollowResponseV3)],
 )
 DURABLE_PULL: Final = Call(
     "durable_pull",
@@ -662,17 +613,6 @@ DURABLE_RELEASE: Final = Call(
     repeatable=True,
     changes_mesh=False,
     access=Access(scope="Only the sender's own readers"),
-)
-DURABLE_PROVE: Final = Call(
-    "durable_prove",
-    ProofQuery,
-    Proof,
-    answered_by="leader",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=False,
-    is_binary=True,
-    access=Access(UsesStore("route")),
 )
 DURABLE_STATE: Final = Call(
     "durable_state",
@@ -703,16 +643,6 @@ DURABLE_ROUTES: Final = Call(
     repeatable=True,
     changes_mesh=False,
     access=Access(scope="Only routes that the sender may read or carry"),
-)
-DURABLE_GENERATION: Final = Call(
-    "durable_generation",
-    GenerationQuery,
-    Generation,
-    answered_by="leader",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=False,
-    access=Access(UsesStore("route")),
 )
 DURABLE_TRIM: Final = Call(
     "durable_trim",

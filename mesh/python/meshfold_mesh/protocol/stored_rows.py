@@ -1,4 +1,4 @@
-"""The query with which a writer learns, after a loss at the broker, which of its rows the stream has."""
+"""The query with which a writer learns which of its rows the stream has, if the broker may have lost any."""
 
 from __future__ import annotations
 
@@ -33,6 +33,8 @@ class StoredRowsQuery(Record, frozen=True):
     route: RouteName
     #: `EntryRows.outbox`, big-endian
     outbox: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+    #: False if the sender relies only on the rows up to a `StreamPosition`, so that nothing has to be checked
+    is_refill: bool = True
 
 
 class StoredRowsResponse(Record, frozen=True):
@@ -46,6 +48,8 @@ class StoredRowsResponse(Record, frozen=True):
     stored: list[RowRange] = []
     #: The rows that are reported as lost until they are stored again. That estimate can include stored ones.
     missing: list[RowRange] = []
+    #: the entries of the route before this number have expired
+    floor_seq: int = 0
 
     def has(self, number: int, at_ms: int) -> bool:
         """Return whether a row need not be stored again."""

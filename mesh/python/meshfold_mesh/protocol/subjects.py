@@ -5,12 +5,12 @@
 | `d` | frames of a route | `h` | heartbeats |
 | `m` | metadata of a route | `q` | queries |
 | `c` | credit for a route | `k` | key packets |
-| `s` | stored entries of a route | `sc` | their attestations |
+| `s` | stored entries of a route | `sp` | stored chunks of lazy payloads, and index summaries |
 | `w` | write requests for a route | `p` | policy |
 | `r` | Raft messages of the voters | `e` | join requests |
-| `v` | the voter list | `sp` | stored chunks of lazy payloads, and index summaries |
+| `v` | the voter list | | |
 
-The classes `s`, `sc` and `sp` of a stream other than the default one begin with `mf.<cluster>-<alias>`.
+The classes `s` and `sp` of a stream other than the default one begin with `mf.<cluster>-<alias>`.
 
 Invariants: a subject has escaped tokens only, so no name can add a token or a wildcard.
 Received subjects are parsed strictly, and rejected as `route` if they are invalid.
@@ -78,10 +78,6 @@ class Subjects:
         if owner not in ("*", ">"):
             slot = hash_slot(owner)
         return f"{self.root}.s.{'*' if slot is None else slot}.{pattern}"
-
-    def attestations(self, writer: bytes, address: Address) -> str:
-        """The attestations of the entries that one node has stored of a route."""
-        return f"{self.root}.sc.{writer.hex()}.{address.text}"
 
     def chunk(self, name: bytes, address: Address) -> str:
         """A stored chunk of a lazy payload."""

@@ -10,6 +10,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.access import Access, Carries, Derived, OnRoutes, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
+from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.producer_groups import GROUPS_MAX
 
 __all__ = (
@@ -61,8 +62,8 @@ class VoucherKeys(Record, frozen=True):
 
     keys: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     refused: str = ""
-    #: entries stored after this time must not use the voucher, because its site has revoked the producer
-    revoked_ns: int | None = None
+    #: the entries that must not use the voucher, because its site has revoked the producer
+    cut_off: CutOff | None = None
     #: `offline_max` of the link that carries the mirror
     offline_max_ns: int = 0
 

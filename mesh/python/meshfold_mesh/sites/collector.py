@@ -192,12 +192,14 @@ class FrameCollector:
         self._on_read(position)
         own = CollectedFrame(b"", frame, HomeEntry(position, entry.is_refilled))
         if is_from_voter(header):
-            opener.verify_stored(route.addr, frame, await self._log.proofs.voter(route.addr, tag), "none")
+            opener.verify_stored(route.addr, frame, await self._log.writers.voter(route.addr, tag), "none")
             # A site that was removed here may still reach the other site on another path.
             if not is_mirror(route.address):
                 self._verified.append((entry, own))
         elif not is_mirror(route.address):
-            writer = await self._log.proofs.writer(route.addr, tag, header.incarnation, entry)
+            writer = await self._log.writers.authorized(
+                route.addr, tag, header.incarnation, entry.stream_offset
+            )
             secrecy = await self._log.opener.accepted_secrecy(route, header)
             opener.verify_stored(route.addr, frame, writer, secrecy)
             self._verified.append((entry, own))

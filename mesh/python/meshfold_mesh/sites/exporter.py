@@ -191,7 +191,7 @@ class ChannelExporter:
         if any(is_snapshot(own.frame) for own in collected):
             replacements.record_snapshot()
         if replacements.is_query_due(now_s := asyncio.get_running_loop().time()):
-            replacements.learn(await self._log.proofs.state(self._route.address, ASK_S), now_s)
+            replacements.learn(await self._log.route_states.state(self._route.address, ASK_S), now_s)
         if (seq := collector.entry_seq) is not None:
             replacements.reach(seq)
 

@@ -45,7 +45,7 @@ from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.store_catalog import generation_version, store_version
+from meshfold_mesh.voter.store.store_catalog import generation_version
 from meshfold_security import Grant, Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")
@@ -234,8 +234,7 @@ class Control:
             status.commit,
             token,
             tuple(status.voters),
-            store_version(self.log),
-            generation_version(self.log),
+            generation_version=generation_version(self.log),
         )
 
     async def elections(self) -> list[GroupRow] | None:

@@ -44,6 +44,7 @@ from meshfold_mesh.voter.policy.policy_rules import shreddable_below
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, POLICY_KEY, VOTERS_KEY
 from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS
 from meshfold_mesh.voter.raft.transport import raft_id
+from meshfold_mesh.voter.store.store_catalog import heads_after_rebuild
 from meshfold_security import Epochs, KeyRotation, KeyStore, KeyTree, PolicyRecord, voters_hash
 from meshfold_security.voter_list import Voter, VoterList
 
@@ -211,6 +212,7 @@ def _rewrite(state: KeyValueStore, record: PolicyRecord, voters: VoterList, enro
     """
     values = {key: saved.value[:8] for key, saved in state.snapshot(INVITES).items()}
     values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}
+    values |= heads_after_rebuild(state, voters.issued_ms)
     values[CURRENT_KEY] = b"%d" % enrol_key_id
     values[ROTATION_KEY] = with_generation(state.values, enrol_key_id)
     commands = [Command(Op.PUT, key, value) for key, value in values.items()]

@@ -257,7 +257,8 @@ class VoterRole:
         if self.services is None:
             return []
         control = self.services.control
-        return [structs.replace(control.status(), policy=control.policy_store.heartbeat_confirmation())]
+        policy = control.policy_store.heartbeat_confirmation()
+        return [structs.replace(control.status(), streams=self.services.store.positions(), policy=policy)]
 
     def silent_members(self) -> list[str]:
         """The members that a voter does not hear any more.

@@ -302,6 +302,6 @@ async def producer_restarts_for_ever(plant: Plant, dice: Random) -> None:
         for _ in range(2):
             await plant.restart(*plant.gateways)
             await plant.catch_up()
-        # A receipt is kept until its entry is attested, so the measures must span more than a minute.
+        # A receipt is kept until its entry is confirmed, so the measures must span more than a minute.
         await plant.mesh.advance(20)
         await plant.measure("restarts of a producer")

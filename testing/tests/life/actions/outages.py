@@ -39,7 +39,7 @@ async def power_cut(plant: Plant, dice: Random) -> None:
     async with plant.claim(*host):
         is_long = dice.random() < 0.2
         await mesh.advance(dice.uniform(0, 5) + LONG_S * is_long)
-        # At worst, the server loses a reading that has its attestation,
+        # At worst, the server loses a reading that is confirmed,
         # and that came after the voters' last checkpoint.
         readings = len(plant.history.readings)
         await mesh.until(lambda: len(plant.history.readings) > readings, within="10m")

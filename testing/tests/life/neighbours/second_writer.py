@@ -165,7 +165,7 @@ class SecondWriter(Neighbour):
             self.history.expectations.append(expectation)
 
     async def _check_declaration(self, node: mf.Node) -> None:
-        state = await parts_of(node).store.routes.log.proofs.state(BOOK.address, ATTEMPT_S)
+        state = await parts_of(node).store.routes.log.route_states.state(BOOK.address, ATTEMPT_S)
         if state is not None:
             declaration = state.delivery, state.secrecy, state.schema, state.retention
             if self._declaration not in (None, declaration):

@@ -28,7 +28,7 @@ __all__ = (
     "unframed",
 )
 
-#: The storage overhead of a batch beyond its events, including its share of the proofs.
+#: The storage overhead of a batch beyond its events.
 FRAME_BYTES: Final = 1024
 #: A state in named parts. An increment is appended to the part of the last commit.
 SavedParts: TypeAlias = Mapping[str, bytes | Increment]

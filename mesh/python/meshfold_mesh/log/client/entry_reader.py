@@ -45,6 +45,7 @@ __all__ = (
     "EntryReader",
     "Lag",
     "StreamMessage",
+    "delivery_of",
 )
 
 #: Seconds between the heartbeats of an idle consumer.
@@ -80,8 +81,7 @@ COLLECT_S: Final = 0.1
 UNHEARD_S: Final = 2.5
 #: Seconds after which a temporary consumer is replaced. See `FollowResponse.is_temporary`.
 TEMPORARY_S: Final = 30.0
-#: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time,
-#: messages left.
+#: Both forms of the reply subject of a delivery.
 _REPLY: Final = re.compile(
     r"\$JS\.ACK\.(?:[^.]+\.[^.]+\.)?[^.]+\.[^.]+\.\d+\.(\d{1,18})\.(\d{1,18})\.([0-8]?\d{1,18})\.(\d{1,20})(?:\.[^.]+)?"
 )
@@ -119,6 +119,15 @@ class StreamMessage(NamedTuple):
             return min(stored_ms, Header.parse(unpack(self.data)[frame]).hlc >> 16)
         except FrameRejected:
             return stored_ms
+
+
+def delivery_of(message: Message) -> tuple[int, ...] | None:
+    """Return the number in the stream, the number of the delivery, the time, and how many messages are left.
+
+    Return None for a status. Only the reply subject tells, because a stored message can have any header.
+    """
+    match = _REPLY.fullmatch(message.reply)
+    return tuple(map(int, match.groups())) if match else None
 
 
 class Lag(NamedTuple):
@@ -182,10 +191,8 @@ class _Consumer:
     def receive(self, message: Message, now_s: float) -> None:
         self._arrived.set()
         self.broken |= self.size_bytes + 256 * len(self.queue) > QUEUE_BYTES_MAX
-        # Only the reply subject distinguishes a delivery from a status, because a stored message can have any
-        # header.
-        if match := _REPLY.fullmatch(message.reply):
-            seq, number, time_ns, left = map(int, match.groups())
+        if delivery := delivery_of(message):
+            seq, number, time_ns, left = delivery
             self._is_before_end = seq < self.following.end_seq
             left = max(left, int(self._is_before_end))
             if self.last_seq is not None:

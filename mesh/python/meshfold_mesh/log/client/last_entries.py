@@ -11,7 +11,8 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.client.jetstream import JetStream
-from meshfold_mesh.log.client.proofs import Proofs
+from meshfold_mesh.protocol.stream_position import DURABLE_ENTRY, EntryQuery
+from meshfold_mesh.rpc.voter_client import VoterClient
 
 __all__ = ("LastEntries",)
 
@@ -29,10 +30,9 @@ class _Entry(NamedTuple):
 class LastEntries:
     """For each route, the last entry that this node has stored between any two outages."""
 
-    def __init__(self, jetstream: JetStream, proofs: Proofs, writer: bytes) -> None:
+    def __init__(self, jetstream: JetStream, voters: VoterClient) -> None:
         self._jetstream = jetstream
-        self._proofs = proofs
-        self._writer = writer
+        self._voters = voters
         self._entries: dict[str, deque[_Entry]] = {}
 
     def add(self, route: Route[Any], seq: int, digest: bytes) -> None:
@@ -49,9 +49,9 @@ class LastEntries:
         """
         entries = self._entries.get(route.address)
         while entries and (entry := entries[0]).outages != self._jetstream.outages:
-            is_stored = await self._proofs.is_stored(route.addr, self._writer, entry.seq, entry.digest)
+            state = await self._voters.ask(DURABLE_ENTRY, EntryQuery(route.address, entry.seq, entry.digest))
             if entries[0] is entry:
                 entries.popleft()
-            if not is_stored:
+            if not state.is_stored:
                 return True
         return False

@@ -12,8 +12,9 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.client.proofs import PENDING_S
+from meshfold_mesh.log.client.writers import PENDING_S
 from meshfold_mesh.log.entry import EntryHeader
+from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.producer_groups import DURABLE_GROUPS, DURABLE_JOIN_GROUP, GroupsQuery, JoinGroup
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
@@ -54,8 +55,8 @@ def checked_batch(whole: Opened, is_member: bool | None) -> Opened:
 
 @dataclass(slots=True)
 class _Known:
-    #: by group: the end of the membership in ns by the broker's clock, or 0
-    ends: Mapping[bytes, int]
+    #: by group: its cut-off, if the membership has ended
+    cut_offs: Mapping[bytes, CutOff | None]
     complete_to: StreamOffset
     policy_epoch: int
     #: the event loop time before which the voters are not asked again, unless there is no other way
@@ -68,7 +69,8 @@ class _Known:
 
     def at(self, entry: StreamMessage) -> dict[bytes, bool]:
         """Return the groups, each with whether the writer belonged to it when an entry was stored."""
-        return {group: not end_ns or entry.time_ns <= end_ns for group, end_ns in self.ends.items()}
+        at = entry.stream_offset
+        return {group: cut_off is None or not cut_off.covers(at) for group, cut_off in self.cut_offs.items()}
 
 
 class ProducerGroups:
@@ -93,7 +95,8 @@ class ProducerGroups:
         known = self._known.get((address.text, writer))
         return (
             known is not None
-            and known.ends.get(group) == 0
+            and group in known.cut_offs
+            and known.cut_offs[group] is None
             and known.policy_epoch == self._book.policy.epoch
             and entry.time_ns < known.complete_to.time_ns + RECHECK_NS
         )

@@ -11,7 +11,7 @@ from typing import Any, Final
 from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.route import Route
-from meshfold_mesh.log.client.proofs import PENDING_S
+from meshfold_mesh.log.client.writers import PENDING_S
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA
 from meshfold_mesh.protocol.store import DURABLE_SCHEMA, SchemaQuery
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from meshfold_mesh.log.client.store_watch import StoreWatch
-from meshfold_mesh.protocol.store import Generation
+from meshfold_mesh.protocol.stream_position import StreamPosition
 from meshfold_mesh.protocol.streams import alias_of
 
 __all__ = ("StoreWatches",)
@@ -22,15 +22,17 @@ class StoreWatches:
         """See `StoreWatch.declared`."""
         self._watches[alias_of(generation)].declared(generation)
 
-    async def current(
-        self, address: str, declared_in: str, *, awaits_attestation: bool = False
-    ) -> Generation:
+    def learn(self, position: StreamPosition) -> None:
+        """Record the position in a response."""
+        self._watches[alias_of(position.generation)].position = position
+
+    async def current(self, address: str, declared_in: str) -> StreamPosition:
         """See `StoreWatch.current`.
 
         :param declared_in: the generation of the route's last declaration; empty for the default stream
         """
         alias = alias_of(declared_in)
-        known = await self._watches[alias].current(address, awaits_attestation=awaits_attestation)
+        known = await self._watches[alias].current(address)
         if alias_of(known.generation) != alias:
             # The route was purged and then assigned to another stream, so this does not apply to the others.
             self._watches.pop(alias, None)

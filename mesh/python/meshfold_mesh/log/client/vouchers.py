@@ -9,8 +9,9 @@ from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 from meshfold_core.errors import FrameRejected
-from meshfold_mesh.log.client.proofs import PENDING_S
+from meshfold_mesh.log.client.writers import PENDING_S
 from meshfold_mesh.protocol.call import Call
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.vouchers import (
     SITE_OPEN,
     SITE_VOUCH,
@@ -54,19 +55,20 @@ class Vouchers:
         """
         return (await self._query(SITE_VOUCH, query)).voucher
 
-    async def open(self, query: OpenVoucher, stored_ns: int) -> VoucherKeys:
-        """Return the keys of a voucher, for an entry that was stored at a time.
+    async def open(self, query: OpenVoucher, entry: StreamOffset) -> VoucherKeys:
+        """Return the keys of a voucher, for an entry.
 
         :raises FrameRejected: if it is invalid or not for this mirror, or its site had revoked it by then
         :raises GrantDenied: if this node may not read the mirror, or is the end of a link
         """
+        stored_ns = entry.time_ns
         if stored_ns - self._asked_ns.get(query, stored_ns) > ANSWER_NS:
             with contextlib.suppress(*TRANSIENT, FrameRejected):
                 self._answers[query] = await self._voters.ask_once(SITE_OPEN, query, RECHECK_S)
             self._asked_ns[query] = max(stored_ns, time.time_ns())
         answer = await self._query(SITE_OPEN, query)
         self._asked_ns.setdefault(query, max(stored_ns, time.time_ns()))
-        if answer.revoked_ns is not None and stored_ns > answer.revoked_ns:
+        if answer.cut_off is not None and answer.cut_off.covers(entry):
             raise FrameRejected("revoked", "the other site had revoked the producer, or removed the voter")
         return answer
 

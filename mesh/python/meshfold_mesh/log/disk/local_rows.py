@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import takewhile
@@ -114,6 +115,8 @@ class LocalRows:
         self.is_local = name.startswith(_LOCAL)
         #: Whether it belongs to a shared route. Its frames then have no producer id.
         self.is_shared = name.removeprefix(_LOCAL) == address.text
+        #: see `EntryRows.outbox`
+        self.id = 0 if self.is_shared else int.from_bytes(hashlib.sha256(name.encode()).digest()[:8])
         self.keys = keys
         self.now_ms = now_ms
         #: the last row that is on disk, and the last ones that are known to be acknowledged and confirmed

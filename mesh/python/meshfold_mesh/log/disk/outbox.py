@@ -1,6 +1,6 @@
 """`Outbox`: the encrypted batches of one route at their producer.
 
-A row is written to disk, sent, and then confirmed by an attestation that the control log has counted. Only
+A row is written to disk, sent, and then confirmed once the control log has counted its entry. Only
 then may it be evicted. It is kept for as long as the route's retention and the outbox size allow, so that a
 broker which loses data can be refilled.
 """

@@ -153,7 +153,7 @@ class RouteIndex:
         route = self._routes.get(address)
         if route is None or writer not in self._extents or route.addr.site is not None:
             return None
-        if (identity := await self._log.proofs.identity(route.addr, tag)) is None:
+        if (identity := await self._log.writers.identity(route.addr, tag)) is None:
             return None
         opened = await self._log.opener.open_bound(
             route, summary_address(route.addr), frame, identity, payloads=False

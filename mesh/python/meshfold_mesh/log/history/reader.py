@@ -194,7 +194,7 @@ class HistoryReader:
         gaps = list(filter(self._selection.touches, cursor.seen.gaps(index.states, scanner.since_ns)))
         if not (index.route.placeholders or index.route.local) and any(gap.reason == "lost" for gap in gaps):
             # The voters then check the route, so that its producers can refill it.
-            await scanner.log.proofs.state(index.route.address, ASK_S, index.newest_seq)
+            await scanner.log.route_states.state(index.route.address, ASK_S, index.newest_seq)
         if not cursor.has_events and any(gap.reason in ("no_key", "schema") for gap in gaps):
             raise scanner.refusal or GrantDenied(
                 f"this node may read nothing of {scanner.route.text} in this time range,"

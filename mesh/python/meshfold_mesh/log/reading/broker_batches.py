@@ -21,8 +21,8 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold_mesh.log.client.producer_groups import ProducerGroups, checked_batch
-from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.range_reader import RangeReader
+from meshfold_mesh.log.client.route_states import RouteStates
 from meshfold_mesh.log.entry import (
     PROGRESS_SCHEMA,
     SNAPSHOT_SCHEMA,
@@ -79,7 +79,7 @@ class BrokerBatches:
         opener: StoredFrameOpener,
         sites: SiteFrames,
         groups: ProducerGroups,
-        proofs: Proofs,
+        route_states: RouteStates,
         reject: Callable[[str, str], object],
         entries: EntryReader,
         routes: Sequence[Route[Any]],
@@ -104,7 +104,7 @@ class BrokerBatches:
         self._sites = sites
         self._groups = groups
         self.reject = reject
-        self._proofs = proofs
+        self._route_states = route_states
         self.entries = entries
         self.deduplicator = Deduplicator(offset, reject, lasting=lasting)
         self.deduplicator.gaps.reads_progress = progress
@@ -118,7 +118,7 @@ class BrokerBatches:
         if in_home_order and may_need_order(routes):
             order = self._order = HomeOrder(routes, offset.partitions, holds_overtaking=progress)
             self.deduplicator.held_after = lambda: order.resume_after
-        self._lost = LostEntries(offset, routes, proofs, ordered)
+        self._lost = LostEntries(offset, routes, route_states, ordered)
         self._lasting = lasting
         self._given = routes
         self._routes = RouteFinder(routes)
@@ -336,7 +336,7 @@ class BrokerBatches:
         self._expired = deque(sorted(reports, key=lambda report: report.stored_ns))
 
     async def _query(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
-        state = await self._proofs.state(route.address, timeout_s, gap_after)
+        state = await self._route_states.state(route.address, timeout_s, gap_after)
         self._asked_at = self._now()
         self._asked_seq = self.deduplicator.entry_seq
         if state is not None:
@@ -359,7 +359,9 @@ class BrokerBatches:
         """Return whether a route is known to have both a history and latest values."""
         address = route.address
         if address not in self._with_both:
-            state = self.entries.following.routes.get(address) or await self._proofs.state(address, ASK_S)
+            state = self.entries.following.routes.get(address) or await self._route_states.state(
+                address, ASK_S
+            )
             if state is not None and state.delivery == HISTORY_AND_LATEST:
                 self._with_both.add(address)
         return address in self._with_both

@@ -19,8 +19,8 @@ from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.model.route import Route, Secrecy
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.earlier_keys import EarlierKeys
-from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.schemas import SchemaCache
+from meshfold_mesh.log.client.writers import Writers
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, is_for_reader, is_from_voter, unpack
 from meshfold_mesh.log.reading.deduplicator import Deduplicator, chunk_of
@@ -59,7 +59,7 @@ class StoredFrameOpener:
         trust: MeshTrust,
         sealing: Sealing,
         policy_sync: PolicySync,
-        proofs: Proofs,
+        writers: Writers,
         problems: Problems,
         schemas: SchemaCache,
         earlier_keys: EarlierKeys,
@@ -71,7 +71,7 @@ class StoredFrameOpener:
         self._trust = trust
         self._sealing = sealing
         self._policy_sync = policy_sync
-        self._proofs = proofs
+        self._writers = writers
         self._problems = problems
         self.schemas = schemas
         self.earlier_keys = earlier_keys
@@ -180,11 +180,13 @@ class StoredFrameOpener:
             header.check_length(frame.data, header.payload_len)
             return None
         if is_from_voter(header):
-            voter = await self._proofs.voter(route.addr, header.sender_tag)
+            voter = await self._writers.voter(route.addr, header.sender_tag)
             if header.flags & Flags.ENC:
                 raise FrameRejected("flags", "the report of a voter is never encrypted")
             return self._sealing.opener.open_stored(route.addr, frame.data, voter, "none", payloads=payloads)
-        sender = await self._proofs.writer(route.addr, header.sender_tag, header.incarnation, frame.entry)
+        sender = await self._writers.authorized(
+            route.addr, header.sender_tag, header.incarnation, frame.entry.stream_offset
+        )
         secrecy = await self.accepted_secrecy(route, header)
         try:
             opened = self._sealing.opener.open_stored(
@@ -231,7 +233,7 @@ class StoredFrameOpener:
         """
         route = previous.route
         incarnation = Header.parse(previous.data).incarnation
-        if self.action_for(route) is Action.META_READ or not self._proofs.is_entitled(
+        if self.action_for(route) is Action.META_READ or not self._writers.is_entitled(
             route.addr, sender.tag, incarnation
         ):
             return []

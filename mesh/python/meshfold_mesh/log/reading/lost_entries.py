@@ -24,7 +24,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.client.proofs import Proofs
+from meshfold_mesh.log.client.route_states import RouteStates
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.position import CLOCK_SKEW_NS
 from meshfold_mesh.log.reading.gap_detector import GAPS_MAX, empty_report
@@ -53,13 +53,13 @@ class LostEntries:
         self,
         offset: ReaderOffset,
         routes: Sequence[Route[Any]],
-        proofs: Proofs,
+        route_states: RouteStates,
         ordered: Collection[Route[Any]],
     ) -> None:
         self._ordered = {route.address for route in ordered}
         self._offset = offset
         self._routes = RouteFinder(routes)
-        self._proofs = proofs
+        self._route_states = route_states
         self._now = asyncio.get_running_loop().time
         self._own_tag = b""
         #: the routes to query, each with the time of storage up to which it was read before any loss
@@ -125,7 +125,7 @@ class LostEntries:
             return None
         self._deadline = self._deadline or self._now() + QUERY_S
         left_s = self._deadline - self._now()
-        response = await self._proofs.losses(route.address, left_s) if left_s > 0 else None
+        response = await self._route_states.losses(route.address, left_s) if left_s > 0 else None
         self._deadline = None
         if response is None:
             self._retry_at = self._now() + RETRY_S

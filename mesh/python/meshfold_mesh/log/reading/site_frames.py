@@ -76,7 +76,7 @@ class SiteFrames:
         if is_from_voter(header) != (VOTERS_GROUP in voucher.groups):
             raise FrameRejected("role", "only a voter signs such a report, and it stores nothing else")
         response = await self._vouchers.open(
-            OpenVoucher(route.address, voucher.raw, payloads), frame.entry.time_ns
+            OpenVoucher(route.address, voucher.raw, payloads), frame.entry.stream_offset
         )
         self._offline_max_ns[route.addr.variant] = response.offline_max_ns
         opened = self._sealing.opener.open_stored(

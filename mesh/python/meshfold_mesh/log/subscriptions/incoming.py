@@ -158,7 +158,7 @@ class DurableReader(Subscriber):
         address = batch.route.addr
         state = self._log_reader.route_states.get(address.text)
         if state is not None and identity_of(state.schema) == batch.schema_id:
-            return address.site is not None or self._log.proofs.owns(address, batch.sender)
+            return address.site is not None or self._log.writers.owns(address, batch.sender)
         while True:
             try:
                 return await self._log.awaits_newer_program(batch)

@@ -58,7 +58,7 @@ ABSENT_S: Final = 3600.0
 WRITERS_MAX: Final = 2048
 #: Seconds that a stop waits for the broker to store the last report.
 STOP_S: Final = 1.0
-#: The approximate size of a report at the broker, with its attestation.
+#: The size of a report at the broker, rounded up.
 STORED_BYTES: Final = 1024
 #: Once reports fill this fraction of a route's size limit, they would soon evict its events. They are then
 #: stored only after a further fraction of the time since the last event, but before their origin expires.

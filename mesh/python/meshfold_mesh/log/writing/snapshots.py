@@ -128,7 +128,7 @@ class SnapshotWriter:
     async def write_if_due(self) -> None:
         """Write a snapshot.
 
-        When an attestation confirms it, remove what it replaces from the store and the outbox.
+        Once it is confirmed, remove what it replaces from the store and the outbox.
 
         :raises TooLarge: if the values need more than an eighth of the route's size
         :raises MeshfoldError: the same as for `LogReader.next` and `DurableLog.trim`

@@ -98,9 +98,9 @@ class RouteWriter:
             None if route_indexer is None else Announcements(me, log, route, self.outbox, self.retention)
         )
         self.sender = OutboxSender(
+            me=me,
             log=log,
             route=route,
-            writer=me.identity.tag,
             outbox=self.outbox,
             declare=self.declare,
             evict=self._evict,
@@ -340,10 +340,10 @@ class RouteWriter:
         """
         outbox = self.outbox
         return {
-            "refilled": self.sender.refilled,
+            "refilled": self.sender.refiller.refilled,
             "unsent": outbox.unsent,
             "unconfirmed": max(0, outbox.last_batch - outbox.confirmed),
-            "entries": self.sender.entries,
+            "entries": self.sender.writer.entries,
             "outbox_bytes": outbox.size_bytes,
             "outbox_limit_bytes": outbox.limit_bytes,
         }

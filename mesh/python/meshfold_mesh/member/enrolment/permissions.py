@@ -93,5 +93,5 @@ def permissions(
         # and then publish there, which would let it delete the stream.
         publish |= {subjects.inboxes, "$JS.FC.>"}
     if identity.tag in tags:
-        publish |= {"$JS.API.>", "$JS.ACK.>", stored.every("s"), stored.every("sc")}
+        publish |= {"$JS.API.>", "$JS.ACK.>", stored.every("s")}
     return Permissions(pub=tuple(sorted(publish)), sub=tuple(sorted(subscribe)))

@@ -238,7 +238,7 @@ class StoredCauses:
         if route.local:
             return self._store.local.holder(route.addr.tag).name, task
         # After a takeover, the node that runs a task is not the one that has signed its earlier outputs.
-        identity = await self._store.routes.log.proofs.identity(route.addr, writer)
+        identity = await self._store.routes.log.writers.identity(route.addr, writer)
         return writer.hex() if identity is None else identity.name, task
 
 

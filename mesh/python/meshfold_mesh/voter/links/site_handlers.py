@@ -20,6 +20,7 @@ from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.limits import SITE_VOTER_CHANGES
 from meshfold_mesh.protocol.links import LinkedSite, ReportRevocations, SignedRevocations, SiteQuery
@@ -182,7 +183,7 @@ class SiteHandlers:
         revoked_ns = min(filter(None, (*times_ns, removed_ns)), default=None)
         return VoucherKeys(
             {key_class: keys[key_class] for key_class in wanted},
-            revoked_ns=revoked_ns,
+            cut_off=None if revoked_ns is None else CutOff.after_time(revoked_ns),
             offline_max_ns=self._offline_max_ns(mirror.variant),
         )
 

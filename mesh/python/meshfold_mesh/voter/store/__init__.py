@@ -1,6 +1,6 @@
 """The voters' side of durable routes.
 
-They manage the stream, create JetStream consumers, countersign entries and remove old ones.
+They manage the stream, create JetStream consumers, count entries and remove old ones.
 """
 
 from meshfold_mesh.voter.store.handlers import StoreHandlers

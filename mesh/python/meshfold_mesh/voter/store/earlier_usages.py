@@ -32,17 +32,17 @@ class EarlierUsages:
         self._catalog = catalog
         self._routes = routes
         #: what the next copy will contain
-        self._checkpoint = head.checkpoint
+        self._counted = head.counted
         self._usages = catalog.encoded_usages(routes)
-        self._due_ms = clock.mono_ms() + (INTERVAL_MS if head.earlier.counted.seq else 0)
+        self._due_ms = clock.mono_ms() + (INTERVAL_MS if head.earlier.seq else 0)
 
     async def save_if_due(self, head: StreamHead) -> StreamHead:
         """Return the head to save next. Its usages must be saved. It raises the errors of `StoreCatalog`."""
         if self._clock.mono_ms() < self._due_ms:
             return head
         await self._catalog.put_encoded_usages(self._usages, is_earlier=True)
-        head = structs.replace(head, earlier=self._checkpoint)
-        self._checkpoint = head.checkpoint
+        head = structs.replace(head, earlier=self._counted)
+        self._counted = head.counted
         self._usages = self._catalog.encoded_usages(self._routes)
         self._due_ms = self._clock.mono_ms() + INTERVAL_MS
         return head

@@ -105,6 +105,10 @@ class ForeignMessages:
         The subject is empty if it could not be read.
         """
         self._refusals.reject("header", "a foreign message in the stream")
+        self.discard(seq, subject)
+
+    def discard(self, seq: int, subject: str) -> None:
+        """Remember to remove a message, without counting it."""
         self._waiting[seq] = _tokens(subject)
 
     async def remove(self, routes: Collection[str]) -> None:

@@ -1,8 +1,7 @@
 """Records which writers of a route belong to which producer groups, and until when.
 
-Grants cannot tell this to a reader, because they are replaced and expire, whereas stored events must stay
-readable. A writer therefore joins a group before it stores events for it, and the leader records when the
-writer loses the permission.
+A writer joins a group before it stores events for it. When it loses the permission, the leader records a
+`CutOff`.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.consumer_names import allow_running
+from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.producer_groups import (
     DURABLE_GROUPS,
     DURABLE_JOIN_GROUP,
@@ -135,8 +135,8 @@ class GroupMembers:
         # The reader may have noticed a new policy before `_end_all` has.
         record = await self._end_lost(address, query.writer)
         groups = [
-            (group_id(self._fingerprint, membership.group), membership.end_ns)
-            for membership in (record.memberships if record else ())
+            (group_id(self._fingerprint, group), CutOff.after_time(end_ns) if end_ns else None)
+            for group, _, end_ns in (record.memberships if record else ())
         ]
         return WriterGroups(groups, StreamOffset() if head is None else head.counted)
 

@@ -12,7 +12,7 @@ import msgspec
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope, error_text
-from meshfold_core.errors import FrameRejected, MeshfoldError, PayloadGone, TooLarge, WiringError
+from meshfold_core.errors import MeshfoldError, PayloadGone, TooLarge, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import INDEX
@@ -47,8 +47,6 @@ from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
     DURABLE_DRY_RUN,
     DURABLE_FOLLOW,
-    DURABLE_GENERATION,
-    DURABLE_PROVE,
     DURABLE_PULL,
     DURABLE_RELEASE,
     DURABLE_ROUTES,
@@ -62,11 +60,9 @@ from meshfold_mesh.protocol.store import (
     DeclareRoute,
     FollowResponse,
     FollowRoutes,
-    Generation,
     GenerationQuery,
+    ListedRoute,
     ListRoutes,
-    Proof,
-    ProofQuery,
     PullEntries,
     ReleaseConsumer,
     RoutePage,
@@ -89,7 +85,16 @@ from meshfold_mesh.protocol.store_check import (
 from meshfold_mesh.protocol.store_summary import StoreSummary
 from meshfold_mesh.protocol.stored_chunks import DURABLE_CHUNK, ChunkWriter, FetchChunk, chunk_id
 from meshfold_mesh.protocol.stored_rows import DURABLE_ROWS
+from meshfold_mesh.protocol.stream_position import (
+    DURABLE_ENTRY,
+    DURABLE_GENERATION,
+    EntryQuery,
+    EntryState,
+    Generation,
+    StreamPosition,
+)
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
+from meshfold_mesh.protocol.writers import DURABLE_WRITER, WriterQuery, WriterResponse
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
@@ -125,7 +130,6 @@ from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity
 from meshfold_security.leadership import check_leadership
-from meshfold_security.stored import Attestation
 
 __all__ = ("StoreHandlers",)
 
@@ -135,8 +139,8 @@ WRITERS_MAX: Final = 4096
 GRANTS_MAX: Final = 4
 #: Declarations that wait for the lock of the ledger. Further ones wait for the turn of their member.
 DECLARING_MAX: Final = 16
-#: Messages that one search for an attestation reads.
-SEARCH_MAX: Final = 32
+#: A larger record of a writer is left out of a page of routes.
+LISTED_WRITER_BYTES_MAX: Final = 2048
 #: The most subjects of one consumer, because the server compares each with all others. A partition that
 #: would need more gets the entries of all.
 SUBJECTS_MAX: Final = 1024
@@ -212,7 +216,8 @@ class StoreHandlers:
         handlers.serve(DURABLE_PULL, self.pull)
         handlers.serve(DURABLE_RELEASE, self.release)
         handlers.serve(DURABLE_CHUNK, self.chunk)
-        handlers.serve(DURABLE_PROVE, self.prove)
+        handlers.serve(DURABLE_WRITER, self.writer)
+        handlers.serve(DURABLE_ENTRY, self.entry)
         handlers.serve(DURABLE_STATE, self.state)
         handlers.serve(DURABLE_SCHEMA, self.schema)
         handlers.serve(DURABLE_ROUTES, self.routes)
@@ -303,6 +308,10 @@ class StoreHandlers:
             return []
         tasks = {address: TaskName.of_changelog(address) for address in self._catalog.addresses(CHANGELOGS)}
         return [address for address, task in tasks.items() if task is not None and self._tasks.has_task(task)]
+
+    def positions(self) -> tuple[StreamPosition, ...]:
+        """Return the positions of the streams. Empty unless this voter leads."""
+        return tuple(ledger.positions.position for ledger in self._streams.ledgers)
 
     def start(self, scope: Scope) -> None:
         """From now on, manage the streams whenever this voter leads."""
@@ -588,7 +597,24 @@ class StoreHandlers:
         held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
         patterns = {capability.pattern for capability in held if capability.actions & Action.META_READ}
         patterns.update(carried(book.grants_of(sender.tag)))
-        return self._stored.page(query, patterns)
+        page = self._stored.page(query, patterns)
+        if query.writers and query.states:
+            return RoutePage([self._with_writer(listed) for listed in page.routes], page.more)
+        return page
+
+    def _with_writer(self, listed: ListedRoute) -> ListedRoute:
+        tag = next(reversed(self._usage(listed.address).extents), b"")
+        writer = self._known_writer(parse_address(listed.address), tag)
+        if writer is None or len(writer.identity) + sum(map(len, writer.grants)) > LISTED_WRITER_BYTES_MAX:
+            return listed
+        return msgspec.structs.replace(listed, writer=writer)
+
+    def _known_writer(self, address: Address, tag: bytes) -> Writer | None:
+        """Return a writer with its present grants, which may be newer than its declaration."""
+        if (writer := self._catalog.writer(address.text, tag)) is None:
+            return None
+        renewed = self._writer(Identity.parse(writer.identity), address)
+        return renewed if renewed.grants else writer
 
     async def locate(self, sender: Identity, query: LocateRoute) -> LocatedRoute:
         """Handle `durable_locate`."""
@@ -617,7 +643,7 @@ class StoreHandlers:
         """Handle `durable_generation`."""
         ledger = await self._monitor(query.route).ledger()
         quota = self._streams.quota(ledger, account_of(query.route, sender.name))
-        return Generation(ledger.head.generation, quota, ledger.attester.attested_seq(ledger.saved_seq))
+        return Generation(ledger.positions.position, quota)
 
     async def check(self, sender: Identity, query: CheckStream) -> CheckResponse:
         """Handle `durable_check`.
@@ -636,7 +662,6 @@ class StoreHandlers:
             monitor = self._streams.named(alias).monitor
             await monitor.check()
             ledger = ledgers[alias] = await monitor.ledger()
-            ledger.attester.is_due = True
             streams[ledger.head.generation] = CheckedStream(ledger.counted.seq, ledger.saved_seq)
         for entry in query.entries:
             ledger = ledgers[rules.of(entry.route)]
@@ -660,56 +685,33 @@ class StoreHandlers:
             return MirrorState(None, 0, purged_seq)
         return MirrorState(record.retention, ledger.usage(address).floor_seq, purged_seq)
 
-    async def prove(self, sender: Identity, query: ProofQuery) -> Proof:
-        """Handle `durable_prove`: the writer of an entry, and the attestation that should name it."""
+    async def writer(self, sender: Identity, query: WriterQuery) -> WriterResponse:
+        """Handle `durable_writer`."""
         address = Address.parse(query.route)
         await self._catalog.lead()
+        voter = self._catalog.voter(query.writer)
+        writer = self._known_writer(address, query.writer)
+        response = WriterResponse(writer, b"" if voter is None else voter.identity)
+        if writer is None or not query.seq:
+            return response
         ledger = await self._monitor(address.text).ledger()
-        writer = self._catalog.writer(address.text, query.producer)
-        if not query.seq and (voter := self._catalog.voter(query.producer)) is not None:
-            return Proof("none", writer, voter=voter.identity)
-        if writer is None:
-            return Proof("none")
-        identity = Identity.parse(writer.identity)
-        proof = await self._search(ledger, address, identity, query)
-        is_awaited = not proof.is_saved if query.is_urgent else proof.result == "pending" and not query.digest
-        # An earlier round would not name the entry, and would delay a voter that is behind even more.
-        ledger.attester.is_due |= is_awaited and query.seq <= ledger.counted.seq
-        if sender.tag == identity.tag:
-            return proof
-        # Its grants may have been renewed since it declared the route.
-        renewed = self._writer(identity, address)
-        return msgspec.structs.replace(proof, writer=renewed if renewed.grants else writer)
+        is_pending = ledger.counted.seq < query.seq and query.seq < await ledger.end_seq()
+        cut_offs = ledger.cut_offs(address.text, query.writer) if address.text in ledger.routes else None
+        if is_pending or cut_offs is None:
+            return msgspec.structs.replace(response, is_pending=is_pending)
+        return msgspec.structs.replace(response, cut_offs=cut_offs, counted=ledger.counted)
 
-    async def _search(self, ledger: Ledger, address: Address, writer: Identity, query: ProofQuery) -> Proof:
-        name = ledger.head.stream
-        signed = ledger.signed.seq
-        after = query.after
-        stream, monitor, _ = self._streams.named(ledger.head.alias)
-        subject = stream.subjects.attestations(writer.tag, address)
-        signers = self._catalog.signers()
-        for _ in range(SEARCH_MAX):
-            message = await stream.message(name, seq=after + 1, next_by_subj=subject)
-            if message is None or message.seq <= after:
-                break
-            after = message.seq
-            with contextlib.suppress(FrameRejected):
-                attestation = Attestation.parse(message.data)
-                attestation.verify(self._me.context.cluster, address, writer.node_pub, signers)
-                if attestation.first_seq > query.seq:
-                    break
-                if attestation.last_seq >= query.seq:
-                    is_saved = message.seq <= ledger.saved_seq
-                    monitor.is_save_due |= query.is_urgent and not is_saved
-                    return Proof("found", attestation=attestation.raw, is_saved=is_saved)
-        else:
-            return Proof("more", after=after)
-        if query.seq < (floor_seq := ledger.usage(address.text).floor_seq):
-            return Proof("expired", after=floor_seq - 1)
-        pending = signed < query.seq <= (await stream.info(name)).state.last_seq
-        if pending and query.digest:
-            pending = not await ledger.lacks(address.text, query.seq, query.digest)
-        return Proof("pending" if pending else "none")
+    async def entry(self, sender: Identity, query: EntryQuery) -> EntryState:
+        """Handle `durable_entry`."""
+        address = Address.parse(query.route).text
+        await self._catalog.lead()
+        monitor = self._monitor(address)
+        ledger = await monitor.ledger()
+        is_stored = await ledger.has_entry(address, sender.tag, query.seq, query.digest)
+        # An earlier save would not include the entry, and would delay a voter that is behind even more.
+        is_unsaved = ledger.positions.position.saved_seq < query.seq <= ledger.counted.seq
+        monitor.is_save_due |= query.is_urgent and is_unsaved
+        return EntryState(is_stored, ledger.positions.position)
 
     async def trim(self, sender: Identity, query: TrimRequest) -> TrimResponse:
         """Handle `durable_trim`: an owner removes the entries of a state that it has replaced.

@@ -1,7 +1,7 @@
 """Holds the most recent entries of writers that did not own their routes.
 
 These entries wait briefly before they count as foreign. Each one is either accepted together with its
-writer's next valid entry, or becomes a foreign message.
+writer's next valid entry, or is rejected.
 """
 
 from __future__ import annotations
@@ -14,15 +14,14 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import EntryLabel
 from meshfold_mesh.protocol.store import StreamOffset
-from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
-from meshfold_security.stored import DIGESTS_MAX
 
 __all__ = ("HeldEntries", "HeldEntry", "ResumePoint")
 
-#: If a writer regains its route, its entries from this long before are signed too. It may not have noticed
+#: If a writer regains its route, its entries from this long before are accepted too. It may not have noticed
 #: the revocation, and would otherwise store them again after later ones. A former owner's entries are
 #: therefore removed only after this time.
 REGRANTED_NS: Final = 2 * 10**9
+HELD_MAX: Final = 1024
 
 
 class ResumePoint(NamedTuple):
@@ -43,13 +42,14 @@ class HeldEntry(NamedTuple):
 
 
 class HeldEntries:
-    """At most `DIGESTS_MAX` entries for each route and writer, oldest first.
+    """At most `HELD_MAX` entries for each route and writer, oldest first.
 
+    :param reject: called with the address of an entry that is not held any more, and the entry
     :param now_s: returns the time of the event loop
     """
 
-    def __init__(self, foreign: ForeignMessages, now_s: Callable[[], float]) -> None:
-        self._foreign = foreign
+    def __init__(self, reject: Callable[[str, HeldEntry], None], now_s: Callable[[], float]) -> None:
+        self._reject = reject
         self._now_s = now_s
         self._held: dict[tuple[Address, bytes], deque[HeldEntry]] = {}
 
@@ -58,8 +58,8 @@ class HeldEntries:
     ) -> None:
         """Keep an entry for `REGRANTED_NS`."""
         held = self._held.setdefault(key, deque())
-        if len(held) >= DIGESTS_MAX:
-            self._evict_oldest(held)
+        if len(held) >= HELD_MAX:
+            self._reject(key[0].text, held.popleft())
         held.append(HeldEntry(message, label, before, self._now_s() + REGRANTED_NS / 1e9))
 
     def just_before(self, key: tuple[Address, bytes], time_ns: int) -> list[HeldEntry]:
@@ -69,7 +69,7 @@ class HeldEntries:
         """
         held = self._held.get(key, deque())
         while held and held[0].message.time_ns < time_ns - REGRANTED_NS:
-            self._evict_oldest(held)
+            self._reject(key[0].text, held.popleft())
         return list(held)
 
     def release(self, key: tuple[Address, bytes]) -> None:
@@ -80,7 +80,7 @@ class HeldEntries:
         """Discard the entries that have been held for too long."""
         for key, held in list(self._held.items()):
             while held and held[0].remove_at <= self._now_s():
-                self._evict_oldest(held)
+                self._reject(key[0].text, held.popleft())
             if not held:
                 del self._held[key]
 
@@ -88,7 +88,3 @@ class HeldEntries:
         """The position before the first held entry. Call it after `expire`."""
         places = (held[0].before for held in self._held.values())
         return min(places, key=lambda place: place.counted.seq, default=None)
-
-    def _evict_oldest(self, held: deque[HeldEntry]) -> None:
-        message = held.popleft().message
-        self._foreign.add(message.seq, message.subject)

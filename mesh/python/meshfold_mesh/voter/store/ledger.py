@@ -1,7 +1,7 @@
 """The leading voter's accounting for one generation of the stream.
 
-The ledger counts, countersigns and removes messages. A message is counted only if its writer was authorised
-to store it and had quota for it. All other messages are foreign: they are removed, and never evict anything.
+The ledger counts and removes messages. A message is counted only if its writer was authorised to store it
+and had quota for it. All other messages are foreign: they are removed, and never evict anything.
 """
 
 from __future__ import annotations
@@ -18,24 +18,26 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import VOTER_SCHEMA_TAG, EntryLabel, ticket_for
+from meshfold_mesh.log.entry import LABEL_HEADER, VOTER_SCHEMA_TAG, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import is_mirror
-from meshfold_mesh.protocol.store import DeclareResponse, Quota, TrimRequest
+from meshfold_mesh.protocol.store import DeclareResponse, Quota, StreamOffset, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
-from meshfold_mesh.voter.store.attester import Attester
 from meshfold_mesh.voter.store.counting_lag import SINGLE_WORK, CountingLag
+from meshfold_mesh.voter.store.cut_offs import CutOffs, after_last_entry
 from meshfold_mesh.voter.store.earlier_usages import EarlierUsages
 from meshfold_mesh.voter.store.entry_sum import EntrySum
 from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
-from meshfold_mesh.voter.store.held_entries import HeldEntries, ResumePoint
+from meshfold_mesh.voter.store.held_entries import HeldEntries, HeldEntry, ResumePoint
 from meshfold_mesh.voter.store.labels import labelled, size_of
 from meshfold_mesh.voter.store.owners import OwnershipHistory
+from meshfold_mesh.voter.store.position_tracker import PositionTracker
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.route_usages import RouteUsages
@@ -95,25 +97,18 @@ class Ledger:
             settled=lambda: self._settled.counted,
         )
         self.purger = self._usages.purger
-        #: the last message that was counted, and the last one up to which all attestations are stored
-        self.counted = self.signed = head.counted
+        #: the last message that was counted
+        self.counted = head.counted
         #: up to here, all foreign messages are removed as well
         self._settled = ResumePoint(head.counted, head.after_ms)
         self._earlier = EarlierUsages(me.clock, catalog, head, self.routes)
         self._times = StoreTimes(head.after_ms)
+        self._opened_ms = me.clock.now_ms()
         self._owners = OwnershipHistory(
             me.clock, trust.directory, trust.book, trust.starts, catalog, revocations
         )
-        self.attester = Attester(
-            me=me,
-            directory=trust.directory,
-            subjects=subjects,
-            catalog=catalog,
-            stream=stream,
-            head=head,
-            routes=self.routes,
-            declared=self.declared,
-        )
+        self._cut_offs = CutOffs(catalog)
+        self.positions = PositionTracker(head.generation, head.counted.seq)
         self._mirrored: BoundedDict[int, bytes] = BoundedDict(MIRRORED_MAX)
         #: each with the subject of its entries
         self._addresses: dict[str, tuple[Address, str]] = {}
@@ -126,7 +121,7 @@ class Ledger:
             name=head.stream,
             term=term,
         )
-        self._held = HeldEntries(self._foreign, asyncio.get_running_loop().time)
+        self._held = HeldEntries(self._reject_held, asyncio.get_running_loop().time)
         #: the routes that this round of checks has not reached
         self._unchecked: list[str] = []
         #: how many messages had left the stream when that round began
@@ -147,8 +142,8 @@ class Ledger:
     def check_invariants(self) -> None:
         """Assert the order of the offsets, the limits, and that the usages match the quotas."""
         assert self.head.counted.seq <= self._settled.counted.seq, "the next leader would skip messages"
-        assert self._settled.counted.seq <= self.signed.seq, "an entry is settled before it is attested"
-        assert self.signed.seq <= self.counted.seq, "an entry is attested before it is counted"
+        assert self._settled.counted.seq <= self.counted.seq, "an entry is settled before it is counted"
+        assert self.positions.position.saved_seq <= self.head.counted.seq, "an unsaved entry is confirmed"
         assert self._addresses.keys() <= self.routes.keys(), "a removed route is still cached"
         self._usages.check_invariants()
 
@@ -204,20 +199,20 @@ class Ledger:
         return max((run for sender, (run, _) in labels.items() if sender.endswith(writer)), default=0)
 
     async def count(self, messages: Sequence[StreamMessage]) -> None:
-        """Count the next messages of the stream, given only their headers.
-
-        Raises the same errors as `StoreStream`, in which case the messages after `counted` are not counted.
-        """
+        """Count the next messages of the stream, given only their headers. Then yield to the event loop."""
         for message, address, label in labelled(messages, self.routes, self.head.stream):
             self._times.reach(message.seq - 1)
+            if message.seq != self.counted.seq + 1:
+                self.positions.begin_epoch()
             if label is not None and self._add_to_sum(address, message, label):
                 self.lag.work[address] += 1
             else:
                 self.lag.work["" if label is None else address] += SINGLE_WORK
-                if label is None or not await self._count(address, message, label):
-                    self._foreign.add(message.seq, message.subject)
+                if label is None or not self._count(address, message, label):
+                    self._reject(message, label)
             self.counted = message.stream_offset
         self.urgent |= self._foreign.is_due
+        await asyncio.sleep(0)
 
     def _add_to_sum(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
         """Accept an entry if it continues the sum of its route. Otherwise change nothing."""
@@ -233,14 +228,16 @@ class Ledger:
             return False
         total.add(message, label, size_bytes)
         self._usages.charge(address, total.account, size_bytes, is_entry=True)
-        self._attest(address, message, label)
+        self._record_digest(address, message, label)
         return True
 
-    async def _count(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
+    def _count(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
         """Count a message by itself. Return False if it is to be removed at once."""
         kind = message.subject.split(".", 3)[2]
         if kind == "sc":
-            return label.writer in self.attester.signers and self._add(address, kind, message, label)
+            # A stream of version 0.4 also has attestations, which nothing needs any more.
+            self._foreign.discard(message.seq, message.subject)
+            return True
         if address not in self._addresses:
             self._addresses[address] = parse_address(address), self._stream.entries_subject(address)
         parsed, entries_subject = self._addresses[address]
@@ -248,38 +245,67 @@ class Ledger:
             return False
         if kind == "s" and self._is_from_voter(label):
             return self._add(address, kind, message, label)
-        return await self._count_of_writer(parsed, kind, message, label)
+        return self._count_of_writer(parsed, kind, message, label)
 
-    async def _count_of_writer(
-        self, parsed: Address, kind: str, message: StreamMessage, label: EntryLabel
-    ) -> bool:
+    def _count_of_writer(self, parsed: Address, kind: str, message: StreamMessage, label: EntryLabel) -> bool:
         address = parsed.text
         key = (parsed, label.writer)
         is_rejected_copy = self._owners.is_rejected_copy(label)
         owned = not is_rejected_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
         if owned and self._has_room(address, message, label):
             return self._accept(key, kind, message, label)
-        was_accepted = (
-            message.time_ns <= self.head.cleaned_ns or message.seq <= await self.attester.last_signed(key)
-        )
-        if address not in self.routes:
-            return False  # It was purged meanwhile.
-        if was_accepted and owned:
-            # It may already be confirmed, so it is retained regardless of any quota.
-            return self._accept(key, kind, message, label)
-        if was_accepted:
-            # It gets no new attestation, because only the broker says that it is the same message.
-            return self._add(address, kind, message, label)
-        if owned or is_rejected_copy or kind != "s":
+        if self._was_accepted(address, message, label, is_rejected_copy=is_rejected_copy):
+            # It may already be confirmed, so it is retained regardless of any grant or quota.
+            return (
+                self._accept(key, kind, message, label) if owned else self._add(address, kind, message, label)
+            )
+        if owned or kind != "s":
+            return False
+        if is_rejected_copy:
+            self._cut_offs.add(address, label, message.stream_offset, is_rejected_copy=True)
             return False
         self._usages.close_sum(address)
         self._held.hold(key, message, label, self._place())
         return True
 
+    def _was_accepted(
+        self, address: str, message: StreamMessage, label: EntryLabel, *, is_rejected_copy: bool
+    ) -> bool:
+        """Whether an earlier ledger has accepted a message, perhaps under a grant that this one lacks."""
+        # A writer with a ticket lacks a record only if the control log was restored from an older copy.
+        is_forgotten = (
+            self._catalog.writer(address, label.writer) is None
+            and self._times.stored_ms(message.time_ns) < self._opened_ms
+        )
+        if is_forgotten or message.time_ns <= self.head.cleaned_ns:
+            cut_offs = self._cut_offs.of(address, label.writer)
+        else:
+            cut_offs = self.cut_offs(address, label.writer)
+        at = message.stream_offset
+        return not any(cut_off.covers(at, is_rejected_copy=is_rejected_copy) for cut_off in cut_offs)
+
+    def cut_offs(self, address: str, writer: bytes) -> list[CutOff]:
+        """Return cut-offs that cover the entries of a writer up to `counted` that were not accepted."""
+        return [*self._cut_offs.of(address, writer), *after_last_entry(self.usage(address), writer)]
+
+    def _reject(self, message: StreamMessage, label: EntryLabel | None) -> None:
+        """Remove a message, and see to it that no writer takes it for confirmed."""
+        self._foreign.add(message.seq, message.subject)
+        if label is not None:
+            self.positions.record_rejection(label.writer, message.seq)
+        elif LABEL_HEADER in message.headers:
+            # A writer may not have noticed that its route was purged.
+            self.positions.begin_epoch()
+
+    def _reject_held(self, address: str, entry: HeldEntry) -> None:
+        if address in self.routes:
+            self._cut_offs.add(address, entry.label, entry.message.stream_offset, is_rejected_copy=False)
+        self._reject(entry.message, entry.label)
+
     def _is_from_voter(self, label: EntryLabel) -> bool:
-        """Whether an entry is a voter's report, and not from an outbox. It needs no attestation or quota."""
+        """Whether an entry is a voter's report, and not from an outbox. It needs no grant or quota."""
         is_report = label.rows is None and not label.events and label.schema_tag == VOTER_SCHEMA_TAG
-        return is_report and label.writer in self.attester.signers
+        return is_report and self._catalog.voter(label.writer) is not None
 
     def _has_room(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
         """Whether a message is counted already, or its writer's quota admits it."""
@@ -311,11 +337,12 @@ class Ledger:
             usage.add_schema(label.schema_tag, message.seq)
         usage.labels[sender] = label.run, label.number
         events = label.events if kind == "s" else None
-        payer = _attested_writer(message, label) if kind == "sc" else label.writer
+        payer = label.writer
         if is_from_voter:
             payer = next(reversed(usage.retired or usage.last_entries), payer)
         elif kind == "s":
             usage.last_entries[label.writer] = message.stream_offset
+            self._cut_offs.end(address, label.writer)
             if events and not message.is_refilled:
                 usage.events_ns[label.writer] = message.time_ns
         self._usages.add(address, payer, message.stream_offset, size_of(message) + more_bytes, events)
@@ -332,10 +359,7 @@ class Ledger:
     def _accept(
         self, key: tuple[Address, bytes], kind: str, message: StreamMessage, label: EntryLabel
     ) -> bool:
-        """Count a message of an owner.
-
-        An entry gets an attestation, and so do those that were rejected just before it.
-        """
+        """Count a message of an owner, and with an entry those that were held just before it."""
         address = key[0].text
         if kind != "s":
             return self._add(address, kind, message, label)
@@ -349,8 +373,7 @@ class Ledger:
             self.usage(address).include_earlier(entry.message.seq)
             self.usage(address).add_extent(label.writer, entry.message.seq, is_new_run=True)
             self.usage(address).add_schema(entry.label.schema_tag, message.seq)
-            self.attester.add(address, label.writer, entry.message.seq, entry.label.digest)
-        self._attest(address, message, label)
+        self._record_digest(address, message, label)
         record = self.routes[address]
         # A `latest` route records only its last row, whose events a sum does not have.
         if is_new and label.events and record.delivery != "latest":
@@ -358,27 +381,19 @@ class Ledger:
             self._usages.sums[address] = EntrySum(key[0], account, usage, record.retention, message, label)
         return True
 
-    def _attest(self, address: str, message: StreamMessage, label: EntryLabel) -> None:
-        self.attester.add(address, label.writer, message.seq, label.digest)
+    def _record_digest(self, address: str, message: StreamMessage, label: EntryLabel) -> None:
         if is_mirror(address):
             self._mirrored[message.seq] = label.digest
 
-    async def settle(self, *, attest: bool = True) -> None:
-        """Remove foreign messages, and expire those far over a size limit.
-
-        :param attest: store the attestations of all counted entries, and not only those of full batches
-        """
+    async def settle(self) -> None:
+        """Remove foreign messages, save the cut-offs, and expire routes that are far over their size."""
         self.urgent = False
         self._held.expire()
         await self._foreign.remove(self.routes)
+        await self._cut_offs.save()
         await self._usages.expire(self._oversized & self.routes.keys(), 0)
         self._oversized.clear()
-        if not attest:
-            await self.attester.sign_full_batches()
-        if attest or not self.attester.has_unsigned:
-            await self.attester.sign_all()
-            self.signed = self.counted
-            self._settled = self._held.earliest() or self._place()
+        self._settled = self._held.earliest() or self._place()
 
     def _place(self) -> ResumePoint:
         return ResumePoint(self.counted, self._times.after_ms)
@@ -394,11 +409,6 @@ class Ledger:
     async def _expire(self, addresses: set[str]) -> None:
         # Use the earlier of the two clocks, so that one wrong clock cannot cause deletions.
         await self._usages.expire(addresses, min(self._broker_ms(), self._clock.now_ms()) * 10**6)
-
-    @property
-    def is_save_useful(self) -> bool:
-        """False while a save would not advance the head, but one after the next attestations will."""
-        return self._settled.counted != self.head.counted or not self.attester.has_unsigned
 
     @property
     def has_fast_writers(self) -> bool:
@@ -470,6 +480,7 @@ class Ledger:
         await self.purger.purge(address)
         await self._catalog.put_tombstones(address, tombstones)
         self._earlier.forget(address)
+        self._cut_offs.forget(address)
         await self._catalog.remove(address)
         del self.routes[address]
         self._usages.forget(address)
@@ -480,11 +491,29 @@ class Ledger:
         await self._usages.save()
         counted, after_ms = self._settled
         if counted != self.head.counted or abs(after_ms - self.head.after_ms) >= IDLE_HEAD_MS:
-            self.head = structs.replace(
-                self.head, counted=counted, after_ms=after_ms, attestation=self.attester.last_stored
-            )
+            self.head = structs.replace(self.head, counted=counted, after_ms=after_ms)
         self.head = await self._earlier.save_if_due(self.head)
         await self._catalog.put_head(self.head)
+
+    async def announce_saved(self) -> None:
+        """Let the position follow the saved head. It raises the errors of `StoreStream`."""
+        saved_seq = self.saved_seq
+        if saved_seq > self.positions.position.saved_seq:
+            if self._stream.is_clustered:
+                await self._observe()
+            self.positions.advance(saved_seq)
+
+    async def has_entry(self, address: str, writer: bytes, seq: int, digest: bytes) -> bool:
+        """Return `EntryState.is_stored`."""
+        if address not in self.routes:
+            return False
+        usage = self.usage(address)
+        last_seq = usage.last_entries.get(writer, StreamOffset()).seq
+        if max(last_seq, usage.floor_seq - 1) < seq <= self.counted.seq:
+            return False
+        if digest:
+            return not await self.lacks(address, seq, digest)
+        return seq <= self.counted.seq or seq < await self.end_seq()
 
     async def lacks(self, address: str, seq: int, digest: bytes) -> bool:
         """Whether an entry that the broker acknowledged was lost before it was counted.
@@ -528,6 +557,8 @@ class Ledger:
         info = await self._stream.info(self.head.stream)
         self._broker_offset_ms = info.now_ns // 10**6 - self._clock.mono_ms()
         self._usages.charges.limit_bytes = max(0, info.settings.max_bytes or 0)
+        if info.cluster is not None:
+            self.positions.record_stream_leader((info.cluster.leader, info.cluster.leader_since))
         self._times.observe(info, asked_ms, self._clock.now_ms())
         self._times.reach(counted.seq)
         return info
@@ -546,11 +577,3 @@ class Ledger:
             if not all(await all_of(map(has_entries, addresses[start : start + AT_ONCE]))):
                 return False
         return True
-
-
-def _attested_writer(message: StreamMessage, label: EntryLabel) -> bytes:
-    """The writer whose entries an attestation names; its signer if the subject names none."""
-    try:
-        return bytes.fromhex(message.subject.split(".")[3][:16])
-    except ValueError:
-        return label.writer

@@ -60,7 +60,9 @@ class LimitHandlers:
 
     async def quota(self, sender: Identity, query: GenerationQuery) -> Quota:
         """Handle `durable_quota`, for a writer whose credit is used up."""
-        ledger = await self._streams.of(query.route).monitor.ledger()
+        monitor = self._streams.of(query.route).monitor
+        monitor.hurry()
+        ledger = await monitor.ledger()
         if not ledger.quotas.measured_bytes:
             await self._gauge.measure_if_due(ledger)
         return self._streams.quota(ledger, account_of(query.route, sender.name))

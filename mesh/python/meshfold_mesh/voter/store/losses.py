@@ -95,6 +95,12 @@ class StoreLosses:
         address = Address.parse(query.route).text
         monitor = self._streams.of(address).monitor
         ledger = await monitor.ledger()
+        outbox = sender.tag, int.from_bytes(query.outbox)
+        if not query.is_refill:
+            head = ledger.head
+            usage = ledger.usage(address) if address in ledger.routes else RouteUsage(head.generation)
+            stored = usage.stored.of(*outbox)
+            return StoredRowsResponse(head.generation, True, head.has_lost_end, stored, [], usage.floor_seq)
         if not await monitor.wait_until_counted():
             return StoredRowsResponse(ledger.head.generation, False, ledger.head.has_lost_end)
         async with monitor.checked(address) as ledger:
@@ -102,7 +108,6 @@ class StoreLosses:
             if not ledger.has_counted.is_set() or address not in ledger.routes:
                 raise _still_counting()
             usage = ledger.usage(address)
-            outbox = sender.tag, int.from_bytes(query.outbox)
             ranges = usage.stored.of(*outbox), usage.recorded.missing_rows(*outbox)
             # The writer relies on these rows, so any later leader must notice their loss.
             await ledger.save_usage(address)

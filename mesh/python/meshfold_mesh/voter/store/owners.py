@@ -11,7 +11,7 @@ from typing import Final
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.log.client.proofs import record_writer
+from meshfold_mesh.log.client.writers import record_writer
 from meshfold_mesh.log.entry import EntryLabel
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes

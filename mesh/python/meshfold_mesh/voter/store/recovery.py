@@ -8,7 +8,6 @@ other case, and if the leader stops in between, the generation counts from the f
 from __future__ import annotations
 
 import asyncio
-import hashlib
 
 from msgspec import structs
 
@@ -18,7 +17,6 @@ from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.store_catalog import (
     AT_ONCE,
     USAGE_RECORD,
-    LedgerCheckpoint,
     StoreCatalog,
     StreamHead,
     decode_usage,
@@ -60,7 +58,7 @@ class LedgerRecovery:
         await self._catalog.put_head(head)
         if checkpoint is not None:
             await self._catalog.put_encoded_usages(usages)
-            head = structs.replace(head, counted=checkpoint.counted, attestation=checkpoint.attestation)
+            head = structs.replace(head, counted=checkpoint)
             await self._catalog.put_head(head)
         return head
 
@@ -79,7 +77,7 @@ class LedgerRecovery:
     async def _has_lost_end(self) -> bool:
         """Find the last known message that the stream still has. Return whether later ones were counted."""
         head = self._head
-        known = {self._ledger.counted, head.counted, head.earlier.counted}
+        known = {self._ledger.counted, head.counted, head.earlier}
         for versions in self._versions.values():
             spans = (span for usage in versions for span in usage.spans[-1:])
             floor_seq = versions[0].floor_seq
@@ -99,19 +97,15 @@ class LedgerRecovery:
                 del offsets[: middle + 1]
             else:
                 del offsets[middle:]
-        for seq, digest in (head.attestation, head.earlier.attestation):
-            message = await self._stream.message(head.stream, seq=seq) if seq > self._intact_seq else None
-            if message is not None and hashlib.sha256(message.data).digest() == digest:
-                self._intact_seq = seq
         return self._intact_seq < max(at.seq for at in known)
 
-    async def _roll_back(self, generation: str, usages: dict[str, bytes]) -> LedgerCheckpoint | None:
+    async def _roll_back(self, generation: str, usages: dict[str, bytes]) -> StreamOffset | None:
         """Fill `usages` for the next generation. Return where it resumes, or None if it cannot use them."""
         head = self._head
         intact_seq = self._intact_seq
-        checkpoint = head.checkpoint if head.checkpoint.last_seq <= intact_seq else head.earlier
+        checkpoint = head.counted if head.counted.seq <= intact_seq else head.earlier
         # The broker may have lost the removal of a route, too. Only counting finds those messages.
-        if max(checkpoint.last_seq, self._catalog.last_removal_seq(head.generation)) > intact_seq:
+        if max(checkpoint.seq, self._catalog.last_removal_seq(head.generation)) > intact_seq:
             return None
         intact: dict[str, RouteUsage] = {}
         for address, versions in self._versions.items():

@@ -1,4 +1,4 @@
-"""Limits the rate of rounds that write a record for each active route, such as attesting and saving."""
+"""Limits the rate of rounds that write a record for each active route, such as saving."""
 
 from __future__ import annotations
 

@@ -7,10 +7,10 @@
 | `usage/ADDRESS` | what the route has in the stream |
 | `earlier_usage/ADDRESS` | an older copy of that. See `EarlierUsages` |
 | `writer/ADDRESS/TAG` | a node that declared it |
+| `cut_offs/ADDRESS/TAG` | the entries of such a node that were rejected |
 | `groups/ADDRESS/TAG` | the producer groups that such a node has joined |
 | `superseded/ADDRESS/ACCOUNT`, `recomputing/ADDRESS` | see `SupersessionRecords` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
-| `signer/KEY` | a voter that has signed attestations |
 | `voter/TAG` | a voter that has stored entries of its own |
 | `revoked/ITEM` | when a link of a grant or a key was revoked |
 """
@@ -24,13 +24,15 @@ from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from meshfold_consensus.key_value_store import KeyValueStore
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
-from meshfold_core.record_codec import Codec, VersionedCodec
+from meshfold_core.record_codec import Codec, EarlierShape, VersionedCodec
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import OUTPUTS_MAX, ConsumerKind, TaskProgress
+from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.link_table import for_site
 from meshfold_mesh.protocol.producer_groups import consumer_group_name
 from meshfold_mesh.protocol.purge import Tombstone
@@ -58,15 +60,14 @@ __all__ = (
     "WRITER_RECORD",
     "GroupMembership",
     "GroupsRecord",
-    "LedgerCheckpoint",
     "RouteRecord",
     "StoreCatalog",
     "StreamHead",
     "TaskRecord",
     "decode_usage",
     "generation_version",
+    "heads_after_rebuild",
     "is_compacted",
-    "store_version",
     "task_key",
 )
 
@@ -84,25 +85,13 @@ TOMBSTONES_MAX: Final = 16_384
 _TOMBSTONE: Final = Codec("control.tombstone", Tombstone)
 _CAPACITY: Final = Codec("control.capacity", int)
 _QUOTAS: Final = Codec("control.quotas", dict[str, int])
-_SIGNER: Final = Codec("control.signer", bytes)
+_CUT_OFFS: Final = Codec("control.cut_offs", list[CutOff], since=4)
 _REVOKED_MS: Final = Codec("control.revocation_time", int)
 _DESCRIPTOR: Final = Codec("control.schema_descriptor", dict[str, object], "json")
 
 
-class LedgerCheckpoint(NamedTuple):
-    """A position from which counting can resume. The fields are those of `StreamHead`."""
-
-    counted: StreamOffset = StreamOffset()
-    attestation: tuple[int, bytes] = (0, b"")
-
-    @property
-    def last_seq(self) -> int:
-        """The last message that the stream must still have for that."""
-        return max(self.counted.seq, self.attestation[0])
-
-
 class StreamHead(msgspec.Struct, frozen=True):
-    """The stream. Everything up to `counted` is in the usages and has its attestation."""
+    """The stream. Everything up to `counted` is in the usages."""
 
     stream: str
     generation: str
@@ -111,19 +100,12 @@ class StreamHead(msgspec.Struct, frozen=True):
     losses: int = 0
     #: everything after `counted` was stored after this time, on a voter's clock
     after_ms: int = 0
-    #: earlier generations have removed the foreign messages up to this time, by the broker's clock
+    #: earlier generations or voters have removed the foreign messages up to this time, by the broker's clock
     cleaned_ns: int = 0
-    #: number and digest of the last attestation that the counted entries need. It may be after `counted`
-    attestation: tuple[int, bytes] = (0, b"")
     #: see `EarlierUsages`
-    earlier: LedgerCheckpoint = LedgerCheckpoint()
+    earlier: StreamOffset = StreamOffset()
     #: whether the loss that began this generation included the newest messages
     has_lost_end: bool = False
-
-    @property
-    def checkpoint(self) -> LedgerCheckpoint:
-        """Where counting resumes with the saved usages."""
-        return LedgerCheckpoint(self.counted, self.attestation)
 
     @property
     def alias(self) -> str:
@@ -135,7 +117,33 @@ def _head_key(alias: str) -> str:
     return "head" if alias == DEFAULT_STREAM else f"head/{alias}"
 
 
-_HEAD: Final = Codec("control.stream_head", StreamHead)
+class _CheckpointOfLevel3(NamedTuple):
+    counted: StreamOffset = StreamOffset()
+    attestation: tuple[int, bytes] = (0, b"")
+
+
+class _HeadOfLevel3(msgspec.Struct, frozen=True):
+    stream: str
+    generation: str
+    counted: StreamOffset = StreamOffset()
+    losses: int = 0
+    after_ms: int = 0
+    cleaned_ns: int = 0
+    attestation: tuple[int, bytes] = (0, b"")
+    earlier: _CheckpointOfLevel3 = _CheckpointOfLevel3()
+    has_lost_end: bool = False
+
+    def upgraded(self) -> StreamHead:
+        unchanged = self.stream, self.generation, self.counted, self.losses, self.after_ms, self.cleaned_ns
+        return StreamHead(*unchanged, self.earlier.counted, self.has_lost_end)
+
+
+_HEAD: Final = Codec(
+    "control.stream_head",
+    StreamHead,
+    since=4,
+    earlier=[EarlierShape(3, _HeadOfLevel3, _HeadOfLevel3.upgraded)],
+)
 
 
 class RouteRecord(msgspec.Struct, frozen=True):
@@ -260,11 +268,16 @@ def _usage_key(address: str, *, is_earlier: bool) -> str:
     return f"earlier_usage/{address}" if is_earlier else f"usage/{address}"
 
 
-def store_version(log: RaftLog) -> int:
-    """Return `GroupRow.store_version`."""
-    heads = log.state.snapshot(f"{PREFIX}head").values()
-    records = (log.state.values.get(PREFIX + key) for key in ("quotas", "capacity"))
-    return sum(record.version for record in (*heads, *records) if record is not None)
+def heads_after_rebuild(state: KeyValueStore, now_ms: int) -> dict[str, bytes]:
+    """Return the records of the heads for a control log that is rebuilt from an old copy, by key.
+
+    That copy does not know the grants under which the lost voters accepted entries, so all of them are kept.
+    """
+    heads = {key: _HEAD.decode(saved.value) for key, saved in state.snapshot(f"{PREFIX}head").items()}
+    return {
+        key: _HEAD.encode(msgspec.structs.replace(head, cleaned_ns=now_ms * 10**6))
+        for key, head in heads.items()
+    }
 
 
 class StoreCatalog:
@@ -506,6 +519,10 @@ class StoreCatalog:
         """The producer groups of a writer, if it has joined any."""
         return self._get(f"groups/{address}/{tag.hex()}", GROUPS_RECORD)
 
+    def cut_offs(self, address: str, tag: bytes) -> list[CutOff]:
+        """The recorded cut-offs of a writer."""
+        return self._get(f"cut_offs/{address}/{tag.hex()}", _CUT_OFFS) or []
+
     def group_members(self) -> list[tuple[str, bytes]]:
         """The address and the writer's tag of each such record."""
         keys = (key.split("/") for key in self._log.state.snapshot(f"{PREFIX}groups/"))
@@ -530,10 +547,6 @@ class StoreCatalog:
     def fixed_quotas(self) -> dict[str, int]:
         """The quotas that an operator has set, in bytes by node."""
         return self._get("quotas", _QUOTAS) or {}
-
-    def signers(self) -> set[bytes]:
-        """The public keys of all voters that have signed attestations, also of former ones."""
-        return set(self._all("signer/", _SIGNER).values())
 
     def voter(self, tag: bytes) -> Writer | None:
         """A current or former voter that has stored entries of its own."""
@@ -634,6 +647,10 @@ class StoreCatalog:
         """Save the producer groups of a writer."""
         await self._put(f"groups/{address}/{tag.hex()}", GROUPS_RECORD.encode(record))
 
+    async def put_cut_offs(self, address: str, tag: bytes, cut_offs: list[CutOff]) -> None:
+        """Save the cut-offs of a writer."""
+        await self._put(f"cut_offs/{address}/{tag.hex()}", _CUT_OFFS.encode(cut_offs))
+
     async def put_capacity(self, size_bytes: int) -> None:
         """Save what the broker can hold."""
         await self._put("capacity", _CAPACITY.encode(size_bytes))
@@ -642,30 +659,23 @@ class StoreCatalog:
         """Save the quotas that an operator has set."""
         await self._put("quotas", _QUOTAS.encode(quotas))
 
-    async def put_signer(self, node_pub: bytes) -> None:
-        """Save that a voter signs attestations."""
-        await self._put(f"signer/{node_pub.hex()}", _SIGNER.encode(node_pub))
-
     async def put_voter(self, voter: Identity) -> None:
         """Save that a voter stores entries of its own."""
         await self._put(f"voter/{voter.tag.hex()}", WRITER_RECORD.encode(Writer(voter.raw, [])))
 
     async def remove(self, address: str) -> None:
         """Remove all records of a route. Removing a changelog also removes its task's record."""
-        writers = [f"writer/{address}/{tag}" for tag in self.writers(address)]
-        groups = [f"groups/{address}/{tag}" for tag in self._all(f"groups/{address}/", GROUPS_RECORD)]
         task = TaskName.of_changelog(address)
         of_task = (
             [f"{kind}/{task_key(task.consumer, '', task.task)}" for kind in ("command", "consumer")]
             if task
             else []
         )
-        rewinds = self._log.state.snapshot(f"{PREFIX}superseded/{address}/")
+        kinds = "writer", "groups", "cut_offs", "superseded"
+        of_writers = [key for kind in kinds for key in self._log.state.snapshot(f"{PREFIX}{kind}/{address}/")]
         for key in (
-            *writers,
-            *groups,
+            *(key.removeprefix(PREFIX) for key in of_writers),
             *of_task,
-            *(key.removeprefix(PREFIX) for key in rewinds),
             f"recomputing/{address}",
             f"earlier_usage/{address}",
             f"usage/{address}",

@@ -5,8 +5,8 @@ minutes it assigns new consumers to the dead server. Consumers are then created 
 need only the stream's leader.
 
 Members can store any number of subjects of any length, including next to a route's subjects. No call
-therefore requests the subjects that match a wildcard, and a consumer has either exact subjects or a flow
-control window. A server disconnects a client to which it has too much to send.
+therefore requests the subjects that match a wildcard, and a consumer has exact subjects, a flow
+control window or a limit for each pull. A server disconnects a client to which it has too much to send.
 """
 
 from __future__ import annotations
@@ -121,6 +121,7 @@ class _Replica(msgspec.Struct):
 
 class _Cluster(msgspec.Struct):
     leader: str = ""
+    leader_since: str | None = None
     replicas: list[_Replica] | None = None
 
 
@@ -208,7 +209,7 @@ class StoreStream:
 
     @property
     def _subjects(self) -> list[str]:
-        return [self.subjects.every(kind) for kind in ("s", "sc", "sp")]
+        return [self.subjects.every(kind) for kind in ("s", "sp")]
 
     async def _call(self, what: str, kind: type[T], timeout_s: float = CALL_S, /, **body: object) -> T:
         transport = self._connection.transport
@@ -413,7 +414,8 @@ class StoreStream:
     ) -> int:
         """Create a consumer that delivers to the inbox of a node. Return how many messages it has to deliver.
 
-        :param subjects: they must not overlap; none for all messages, which needs a windowed `EntryReader`
+        :param subjects: they must not overlap; none for all messages. Unless those are pulled, that needs a
+            windowed `EntryReader`
         :param seq: the first number; 0 begins at the time `since_ns`
         :param pulled: it delivers only what `pull` asks for. That needs `can_pull`
         """
@@ -434,7 +436,7 @@ class StoreStream:
             }
         if subjects:
             config["filter_subjects"] = subjects
-        else:
+        elif not pulled:
             config |= {
                 "ack_policy": "all",
                 "max_ack_pending": WINDOW_MESSAGES,

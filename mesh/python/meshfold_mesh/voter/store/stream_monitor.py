@@ -24,6 +24,8 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_mesh.protocol.streams import new_generation
+from meshfold_mesh.voter.store.header_puller import HeaderPuller
+from meshfold_mesh.voter.store.header_reader import HeaderReader
 from meshfold_mesh.voter.store.leader_balancer import LeaderBalancer
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.quotas import Quotas
@@ -37,21 +39,17 @@ from meshfold_mesh.voter.store.stream import StoreStream
 
 __all__ = ("COUNT_S", "StreamMonitor", "rules_changed")
 
-#: Seconds between two rounds of removing and attesting, and between two rounds of expiring and saving.
+#: Seconds between two rounds of removing foreign messages, and between two rounds of expiring and saving.
 SETTLE_S: Final = 1.0
 CHECK_S: Final = 5.0
-#: Under steady load, attestations that nobody waits for are stored after this many times `SETTLE_S`.
-ATTEST_ROUNDS: Final = 30
-#: The same for saves. It is shorter, so that a save can follow each round of attestations.
-SAVE_ROUNDS: Final = 27
+#: Under steady load, a save that nobody waits for follows after this many times `SETTLE_S`.
+SAVE_ROUNDS: Final = 30
 #: Without a reason for a check, the stream's totals are compared after this many times `CHECK_S`, and its
 #: routes after that many.
 TOTALS_ROUNDS: Final = 6
 ROUTES_ROUNDS: Final = 120
 #: The most messages in a batch. After each batch, the task yields to the event loop.
 TURN_MESSAGES: Final = 64
-#: Seconds for which messages are collected. Waking up for each one costs more than counting it.
-COLLECT_S: Final = 0.01
 #: Seconds for which a query waits for a new ledger to count the stream.
 COUNT_S: Final = 2.0
 PROBLEM: Final = "durable store"
@@ -95,6 +93,7 @@ class StreamMonitor:
         self._quotas = quotas
         self._revocations = revocations
         self._ledger: Ledger | None = None
+        self._reader: HeaderReader | None = None
         #: held while the ledger is checked, saved or replaced
         self._lock = asyncio.Lock()
         self._checking = asyncio.Lock()
@@ -103,9 +102,7 @@ class StreamMonitor:
         self.is_save_due = False
         #: whether the next round must check the stream
         self.is_check_due = False
-        self._attestations = RoundLimiter(ATTEST_ROUNDS * SETTLE_S)
         self._saves = RoundLimiter(SAVE_ROUNDS * SETTLE_S)
-        self._has_failed = False
         self._rounds = 0
 
     @property
@@ -126,6 +123,11 @@ class StreamMonitor:
         async with self.checked(None) as opened:
             return opened
 
+    def hurry(self) -> None:
+        """See `HeaderReader.hurry`."""
+        if self._reader is not None:
+            self._reader.hurry()
+
     async def wait_until_counted(self) -> bool:
         """Wait briefly until the ledger has reached the end of the stream. Return whether it has."""
         if (ledger := self.current) is None:
@@ -142,6 +144,7 @@ class StreamMonitor:
         last_seq = (await self._stream.info(ledger.head.stream)).state.last_seq
         loop = asyncio.get_running_loop()
         end_s = loop.time() + COUNT_S
+        self.hurry()
         while ledger.counted.seq < last_seq and loop.time() < end_s:  # noqa: ASYNC110 - counting has no event
             await asyncio.sleep(COUNT_S / 40)
         return ledger is self.current and ledger.counted.seq >= last_seq
@@ -170,10 +173,8 @@ class StreamMonitor:
             ledger = self.current
             head = self._catalog.head(self._stream.alias)
             name = await self._stream.find()
-            if ledger is None:
-                await self._catalog.put_signer(self._me.keys.node_pub)
-                if head is not None:
-                    ledger = self._open(head, term)
+            if ledger is None and head is not None:
+                ledger = self._open(head, term)
             if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
                 self._ledger = None
                 recovery = None
@@ -290,6 +291,8 @@ class StreamMonitor:
                 pass
         if self.current is not ledger:
             raise StoreDamaged("the ledger was replaced")
+        # The last consumer may have ended because a server has restarted.
+        ledger.positions.begin_epoch()
         name = ledger.head.stream
         return FollowResponse(
             await self._stream.consume(
@@ -297,10 +300,16 @@ class StreamMonitor:
             )
         )
 
+    def _create_puller(self, ledger: Ledger) -> HeaderPuller | None:
+        if not self._stream.can_pull:
+            return None
+        ledger.positions.begin_epoch()
+        return HeaderPuller(self._connection, self._stream, self._me.identity.tag, ledger.head.stream)
+
     async def _monitor(self, ledger: Ledger) -> None:
         """Count messages until the ledger is replaced."""
         loop = asyncio.get_running_loop()
-        reader = EntryReader(
+        pushed = EntryReader(
             self._me,
             self._connection,
             self._diagnostics.problems,
@@ -309,6 +318,7 @@ class StreamMonitor:
             ledger.counted,
             windowed=True,
         )
+        reader = self._reader = HeaderReader(pushed, partial(self._create_puller, ledger))
         settled = checked = loop.time()
         try:
             while self.current is ledger:
@@ -326,19 +336,16 @@ class StreamMonitor:
             self._diagnostics.problems.clear(self._stream.problem(LAG_PROBLEM), stopped=True)
             await reader.close()
 
-    async def _count_batch(self, ledger: Ledger, reader: EntryReader) -> None:
+    async def _count_batch(self, ledger: Ledger, reader: HeaderReader) -> None:
         clock = self._me.clock
-        if (message := await reader.poll()) is not None:
+        if messages := await reader.next(TURN_MESSAGES):
             began_ms = clock.mono_ms()
-            await ledger.count([message, *reader.take_upcoming(TURN_MESSAGES - 1)])
+            await ledger.count(messages)
             ledger.lag.record_batch(began_ms, clock.mono_ms(), ledger.counted_age_ms)
-        if reader.caught_up:
+        if reader.has_caught_up:
             ledger.has_counted.set()
-        is_at_end = reader.caught_up and not reader.has_more
-        if is_at_end:
+        if reader.is_at_end:
             ledger.lag.record_end()
-        if message is not None:
-            await (reader.collect(COLLECT_S) if is_at_end and not ledger.urgent else asyncio.sleep(0))
 
     async def _settle(self, ledger: Ledger, *, is_regular: bool, check: bool) -> None:
         ledger.lag.report(self._diagnostics.problems, self._stream.problem(LAG_PROBLEM))
@@ -348,22 +355,17 @@ class StreamMonitor:
             async with self._lock:
                 if self.current is not ledger:
                     return
-                if check and self._has_failed:
-                    # A full store has no room for attestations, so no save follows them.
-                    await ledger.expire()
-                elif is_regular:
+                if is_regular:
                     await ledger.expire_near_quota()
-                if check and ledger.has_fast_writers:
-                    self.is_save_due = ledger.attester.is_due = True
-                await ledger.settle(attest=self._should_attest(ledger))
+                self.is_save_due |= check and ledger.has_fast_writers
+                await ledger.settle()
                 await self._save_if_due(ledger, check=check)
                 await self._retirements.store_due(ledger)
                 await self._statements.store_due(ledger)
-            self._has_failed = False
             self._diagnostics.problems.clear(self._stream.problem(PROBLEM))
         except MeshfoldError as error:
             # Keep counting, because in a full store that finds what can be removed.
-            self.is_check_due = self._has_failed = True
+            self.is_check_due = True
             self._report(error)
 
     async def _check_if_due(self, ledger: Ledger) -> None:
@@ -375,22 +377,15 @@ class StreamMonitor:
         if is_due:
             await self.check()
 
-    def _should_attest(self, ledger: Ledger) -> bool:
-        now = asyncio.get_running_loop().time()
-        if not (self._has_failed or self._attestations.allows(now, is_awaited=ledger.attester.is_due)):
-            return False
-        self._attestations.record(now, ledger.attester.unsigned_writers)
-        return True
-
     async def _save_if_due(self, ledger: Ledger, *, check: bool) -> None:
         now = asyncio.get_running_loop().time()
-        is_due = (check or self.is_save_due) and ledger.is_save_useful
-        if is_due and self._saves.allows(now, is_awaited=self.is_save_due):
+        if (check or self.is_save_due) and self._saves.allows(now, is_awaited=self.is_save_due):
             self.is_save_due = False
             self._saves.record(now, await ledger.expire_and_save())
+            await ledger.announce_saved()
 
     async def leave(self) -> None:
-        """Before this voter stops: store the last attestations, and save the ledger."""
+        """Save the ledger, before this voter stops."""
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(SETTLE_S), self._lock:
                 await self._revocations.save()

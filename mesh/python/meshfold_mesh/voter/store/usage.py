@@ -27,8 +27,6 @@ SPANS_MAX: Final = 4 * PARTS
 EXTENTS_MAX: Final = 32
 #: The schema tags that are told apart. Further ones count as `ANY_SCHEMA`.
 SCHEMA_TAGS_MAX: Final = 128
-#: The subjects that are told apart. The attestations of further writers are purged with a wildcard.
-SUBJECTS_MAX: Final = 512
 #: The writers whose previous run is kept: those that have restarted most recently.
 PREVIOUS_RUNS_MAX: Final = 256
 _INDEX_PARTS: Final = get_args(IndexPart)
@@ -39,7 +37,7 @@ class _Span(msgspec.Struct, array_like=True):
     first_seq: int
     last_ns: int = 0
     last_seq: int = 0
-    #: the number of its last entry; the other messages are attestations
+    #: the number of its last entry; the other messages are payloads and index summaries
     entry_seq: int = 0
     entries: int = 0
     events: int = 0
@@ -198,10 +196,7 @@ class RouteUsage(msgspec.Struct):
     def add_subject(self, kind: str, token: str, seq: int) -> None:
         """Record the subject of a message. Chunks of lazy payloads each have one, so they get a wildcard."""
         prefix = f"{kind}.{token}"
-        if prefix not in self.subjects and (
-            (kind == "sp" and token not in _INDEX_PARTS)
-            or (kind == "sc" and len(self.subjects) >= SUBJECTS_MAX)
-        ):
+        if kind == "sp" and token not in _INDEX_PARTS:
             prefix = f"{kind}.*"
         first, last = self.subjects.get(prefix, (seq, seq))
         self.subjects[prefix] = min(first, seq), max(last, seq)
@@ -209,7 +204,7 @@ class RouteUsage(msgspec.Struct):
     def subjects_below(self, seq: int) -> list[str]:
         """Return the keys of `subjects` that may have messages before a number.
 
-        Entries come first, so that none of them outlasts its attestation or its payload.
+        Entries come first, so that none of them outlasts its payload.
         """
         return sorted(prefix for prefix, (first, _) in self.subjects.items() if first < seq)
 
@@ -351,7 +346,7 @@ class RouteUsage(msgspec.Struct):
     def add(
         self, at: StreamOffset, size_bytes: int, events: int | None, retention: Retention, *, entries: int = 1
     ) -> None:
-        """Count a message, or the sum of several entries up to `at`. `events` is None for an attestation."""
+        """Count a message, or the sum of several entries up to `at`. Only entries have `events`."""
         if not self.spans or (
             len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
         ):
