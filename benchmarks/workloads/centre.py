@@ -11,7 +11,7 @@ from typing import Any, Final
 import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, instances, on_the_beat
 from benchmarks.workloads.kiln import Reading, reading
-from meshfold_mesh.log import DurableLog
+from meshfold_mesh.durable import DurableLog
 
 __all__ = ("measure_joined_table", "measure_leader")
 

@@ -20,8 +20,8 @@ import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Role, instances, on_the_beat
 from benchmarks.workloads.kiln import Reading
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_mesh.log import DurableLog, Retention
-from meshfold_mesh.log.entry import EntryRows, pack
+from meshfold_mesh.durable import DurableLog, Retention
+from meshfold_mesh.durable.entry import EntryRows, pack
 from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.voter.store import scrubber

@@ -22,8 +22,8 @@ from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
-from meshfold_mesh.log.disk.local_store import LocalStore
-from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.durable.disk.local_store import LocalStore
+from meshfold_mesh.durable.disk.write_ahead_log import Row
 
 pytestmark = pytest.mark.slow
 

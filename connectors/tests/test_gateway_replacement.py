@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.log.test_progress_reports import read
+from mesh.tests.durable.test_progress_reports import read
 from meshfold.connectors import FileSource
 from meshfold.testing import GatewayApp, SimulatedMesh
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.writing.announcements import Announcements
-from meshfold_mesh.log.writing.sender import VERIFY_S
-from meshfold_mesh.log.writing.writer import RouteWriter
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.writing.announcements import Announcements
+from meshfold_mesh.durable.writing.sender import VERIFY_S
+from meshfold_mesh.durable.writing.writer import RouteWriter
 from meshfold_native import report_gaps
 
 pytestmark = pytest.mark.slow

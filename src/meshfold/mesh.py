@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.job import Job
     from meshfold_mesh.consumers.queues.settlements import Settlement as Settlement
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
+    from meshfold_mesh.durable.subscriptions.follower import StreamBatch as StreamBatch
     from meshfold_mesh.live import Bridge as Bridge
     from meshfold_mesh.live import Publisher
     from meshfold_mesh.live import Subscriber as Subscriber
-    from meshfold_mesh.log.subscriptions.follower import StreamBatch as StreamBatch
     from meshfold_mesh.member.context import Context
     from meshfold_mesh.node import Member as Member
     from meshfold_mesh.node import Node
@@ -79,7 +79,7 @@ _HOMES = {
     "Election": "meshfold_mesh.rpc.election",
     "Exported": "meshfold_mesh.node.history",
     "FetchedJob": "meshfold_mesh.consumers.queues.fetching",
-    "StreamBatch": "meshfold_mesh.log.subscriptions.follower",
+    "StreamBatch": "meshfold_mesh.durable.subscriptions.follower",
     "NodeTokens": "meshfold_mesh.node.node_tokens",
     "TokenPrincipal": "meshfold_mesh.node.tokens.principal",
     "TokenInfo": "meshfold_mesh.protocol.tokens",

@@ -19,7 +19,7 @@ from meshfold.mesh import Reply
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.conformance.peers import ServerProcess
-from meshfold_mesh.log.subscriptions.latest_batches import LatestBatch
+from meshfold_mesh.durable.subscriptions.latest_batches import LatestBatch
 
 pytestmark = pytest.mark.slow
 

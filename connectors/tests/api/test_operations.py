@@ -21,9 +21,9 @@ from connectors.tests.support.api_mesh import LIGHT, RULES, ApiMesh, Order, api_
 from connectors.tests.support.certificates import Certificates
 from mesh.tests.support.window_results import store
 from meshfold.connectors import HttpApi
-from meshfold_mesh.log.cursor_text import cursor_text
-from meshfold_mesh.log.history.cursor import Cursor
-from meshfold_mesh.log.history.selection import Selection
+from meshfold_mesh.durable.cursor_text import cursor_text
+from meshfold_mesh.durable.history.cursor import Cursor
+from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_WORK
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.route_lookup.routes import stored_state

@@ -18,7 +18,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
-from meshfold_mesh.log.disk.local_store import LocalStore
+from meshfold_mesh.durable.disk.local_store import LocalStore
 from meshfold_mesh.telemetry.metrics import render
 
 pytestmark = pytest.mark.slow

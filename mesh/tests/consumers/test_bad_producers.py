@@ -16,8 +16,8 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.connectors import Setup
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters, producer_shares
-from meshfold_mesh.log.entry import ProducerId, Sections
-from meshfold_mesh.log.offset import ONE_ROUTE_SOURCES_MAX, ReaderOffset
+from meshfold_mesh.durable.entry import ProducerId, Sections
+from meshfold_mesh.durable.offset import ONE_ROUTE_SOURCES_MAX, ReaderOffset
 from meshfold_mesh.protocol.limits import INVALID_VALUES
 from meshfold_mesh.protocol.store import Retention
 

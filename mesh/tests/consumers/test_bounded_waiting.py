@@ -9,7 +9,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.consumers.test_late_uploads import FUEL, MINUTE, RESULTS, SECOND, app_of, final_values
-from mesh.tests.log.test_producer_progress import stored_reports
+from mesh.tests.durable.test_producer_progress import stored_reports
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 

@@ -32,7 +32,7 @@ from meshfold_mesh.consumers.failover.changelog import (
 )
 from meshfold_mesh.consumers.failover.commit_limit import BYTES_MIN, CommitLimit
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import ProducerId, Sections
+from meshfold_mesh.durable import ProducerId, Sections
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.store import WRITERS_TOLD_MAX
 from meshfold_testing.simulation import Simulation

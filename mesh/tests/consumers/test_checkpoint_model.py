@@ -16,10 +16,10 @@ from meshfold_mesh.consumers.checkpoints import disk, saved_offset
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints, FailoverMarker
 from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, unframed
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.log import ProducerId, ReaderOffset
-from meshfold_mesh.log.disk.committer import Committer
-from meshfold_mesh.log.disk.local_store import LocalStore
-from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.durable import ProducerId, ReaderOffset
+from meshfold_mesh.durable.disk.committer import Committer
+from meshfold_mesh.durable.disk.local_store import LocalStore
+from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_security import NodeKeys
 from meshfold_testing.machine.scheduler import current

@@ -17,8 +17,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints import disk
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.log.disk.local_store import LocalStore
-from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.durable.disk.local_store import LocalStore
+from meshfold_mesh.durable.disk.write_ahead_log import Row
 
 pytestmark = pytest.mark.slow
 

@@ -36,7 +36,7 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.queues.queue_task import QueueTask, queue_spec
 from meshfold_mesh.consumers.queues.settings import QueueSettings
-from meshfold_mesh.log import ProducerId
+from meshfold_mesh.durable import ProducerId
 from meshfold_mesh.protocol.queues import LeaseQuery, Outcome, SettleQuery, SettleResponse
 from meshfold_native import batch_events, unpack_events
 

@@ -10,7 +10,7 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.forgery import flood_of_gaps, invented_id, store_reports_as
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log import offset
+from meshfold_mesh.durable import offset
 from meshfold_native import Gap, Report, events_report
 
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.checkpoints.records import ChangelogState
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
+from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from meshfold.core.errors import TooLarge
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_COMMAND,
     CONSUMER_REGISTER,

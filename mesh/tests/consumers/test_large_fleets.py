@@ -17,10 +17,10 @@ import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.records import CHANGELOG_RECORD, ChangelogRecord, ChangelogState
-from meshfold_mesh.log import ProducerId, offset
-from meshfold_mesh.log.entry import EntryHeader, fill_entries
-from meshfold_mesh.log.options import ShareOptions
-from meshfold_mesh.log.position import ProducerPosition
+from meshfold_mesh.durable import ProducerId, offset
+from meshfold_mesh.durable.entry import EntryHeader, fill_entries
+from meshfold_mesh.durable.options import ShareOptions
+from meshfold_mesh.durable.position import ProducerPosition
 from meshfold_mesh.protocol.store import DeclareResponse
 
 pytestmark = pytest.mark.slow

@@ -19,7 +19,7 @@ from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.newest_results import NewestResults
-from meshfold_mesh.log.history.scanner import Scanner
+from meshfold_mesh.durable.history.scanner import Scanner
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.partitions.shared_reader import SharedReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log.offset import RUNS_MAX, ReaderOffset
+from meshfold_mesh.durable.offset import RUNS_MAX, ReaderOffset
 from meshfold_mesh.protocol.store import StreamOffset
 
 

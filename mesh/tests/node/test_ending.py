@@ -108,7 +108,7 @@ def test_ctrl_c_hurries_a_close_that_waits_for_the_broker(
             patched.setattr("meshfold_mesh.node.loop_thread.STOP_S", WAIT_S)
             patched.setattr("concurrent.futures.wait", interrupted_wait)
             if durable:
-                patched.setattr("meshfold_mesh.log.writing.outgoing.CLOSE_S", 10 * WAIT_S)
+                patched.setattr("meshfold_mesh.durable.writing.outgoing.CLOSE_S", 10 * WAIT_S)
     finally:
         os.kill(mesh.server.pid, signal.SIGCONT)
     assert scope.closed

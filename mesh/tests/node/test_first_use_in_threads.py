@@ -16,7 +16,7 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.queues.queues import Queues
 from meshfold_mesh.consumers.registry import ConsumerRegistry
-from meshfold_mesh.log.routes import DurableRoutes
+from meshfold_mesh.durable.routes import DurableRoutes
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log.writing import indexer
+from meshfold_mesh.durable.writing import indexer
 
 TAGS = mf.route("{site}/line/tags", float, retention="1d")
 LIMITS = mf.route("office/line/limits", float, retention="1d")

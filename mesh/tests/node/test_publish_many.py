@@ -16,8 +16,8 @@ import pytest
 import meshfold as mf
 from meshfold.core.errors import EncodeError, TransportTimeout, WiringError
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.durable.writing import sealing_queue
 from meshfold_mesh.live import send_queue
-from meshfold_mesh.log.writing import sealing_queue
 from meshfold_mesh.node.value_batch import PART_EVENTS
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Action
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, TransportTimeout, WiringError
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log.disk.outbox import Outbox
+from meshfold_mesh.durable.disk.outbox import Outbox
 from meshfold_mesh.protocol.replicas import REPLICA_ADMIT, AdmitReplica
 from meshfold_security import NodeKeys
 from meshfold_security.replica import ReplicaKeys

@@ -15,7 +15,7 @@ from mesh.tests.support.plain_server import PlainServer, write_pair
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import LocalMesh
 from meshfold_core.concurrency.scope import Scope
-from meshfold_mesh.log.writing.waiters import Waiters
+from meshfold_mesh.durable.writing.waiters import Waiters
 from meshfold_mesh.transport import Login
 from meshfold_mesh.transport.nats import NatsTransport
 from meshfold_mesh.transport.tls_files import TlsFiles

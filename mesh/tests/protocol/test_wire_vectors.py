@@ -13,8 +13,8 @@ from mesh.tests.support.make_vectors import FOLDER, MAKERS, endpoints, frame_fie
 from mesh.tests.support.second_decoder import DECODERS
 from meshfold.core import Address
 from meshfold.core.errors import DecodeError, FrameRejected
-from meshfold_mesh.log.entry import EntryHeader, EntryLabel, EntryRows, unpack
-from meshfold_mesh.log.reading.home_position import unpack_entries
+from meshfold_mesh.durable.entry import EntryHeader, EntryLabel, EntryRows, unpack
+from meshfold_mesh.durable.reading.home_position import unpack_entries
 from meshfold_mesh.sites.messages import MESSAGES, STATEMENT, Bundle, ChannelOffset, Signed, short_voucher
 from meshfold_mesh.sites.packets import PACKET, Segment
 from meshfold_mesh.sites.stream import InboundStream

@@ -14,7 +14,7 @@ from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core import Event, WriteBinding
 from meshfold.core.errors import GrantDenied, TransportTimeout, WiringError
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log import Retention
+from meshfold_mesh.durable import Retention
 from meshfold_mesh.protocol.links import LINK_REVOKED, ReportRevocations
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.sites.folder import LinkFolder

@@ -17,8 +17,8 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.store_faults import disk_of
 from meshfold.testing import SimulatedMesh, simulate
-from meshfold_mesh.log.client.entry_reader import EntryReader
-from meshfold_mesh.log.reading import home_order
+from meshfold_mesh.durable.client.entry_reader import EntryReader
+from meshfold_mesh.durable.reading import home_order
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import DURABLE_STATE, DURABLE_STORE, RouteStateQuery, StreamOffset
 from meshfold_mesh.sites import incoming_progress

@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
-from meshfold_mesh.log.entry import pack, unpack
-from meshfold_mesh.log.reading.home_position import HomeEntry, HomePosition, pack_entries
+from meshfold_mesh.durable.entry import pack, unpack
+from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition, pack_entries
 from meshfold_mesh.sites import journal
 from meshfold_mesh.sites.channel import Channel, Statement
 from meshfold_mesh.sites.journal import LinkJournal

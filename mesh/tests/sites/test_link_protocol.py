@@ -9,7 +9,7 @@ import pytest
 
 from mesh.tests.support.linking import MARKER, End, Simulation, forge
 from meshfold.core.errors import StoreUnavailable
-from meshfold_mesh.log.offset import SequenceRanges
+from meshfold_mesh.durable.offset import SequenceRanges
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites import Budget, LinkRules
 from meshfold_mesh.sites.journal import open_journal

@@ -14,7 +14,7 @@ import meshfold as mf
 from mesh.tests.support import node_parts
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log import Retention
+from meshfold_mesh.durable import Retention
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.protocol.link_token import SiteToken

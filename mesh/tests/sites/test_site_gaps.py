@@ -8,11 +8,11 @@ import time
 import pytest
 
 import meshfold as mf
-from mesh.tests.log.test_gaps import COPIES, SUMS, remove_outboxes, summing, sums, wait_for_sums
-from mesh.tests.log.test_retirements import store_report
+from mesh.tests.durable.test_gaps import COPIES, SUMS, remove_outboxes, summing, sums, wait_for_sums
+from mesh.tests.durable.test_retirements import store_report
 from mesh.tests.support.store_faults import disk_of
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log.entry import WITH_GAPS_SEQ
+from meshfold_mesh.durable.entry import WITH_GAPS_SEQ
 from meshfold_native import Gap, Report
 
 pytestmark = pytest.mark.slow

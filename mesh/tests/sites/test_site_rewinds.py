@@ -13,14 +13,14 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.consumers.test_chain_rewinds import START, app
-from mesh.tests.log.test_retirements import store_report
+from mesh.tests.durable.test_retirements import store_report
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.transactional_table import TransactionalTable
 from meshfold.core.errors import GrantDenied, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.base.reply import Reply
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, STATEMENT_SEQ, EntryHeader
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, STATEMENT_SEQ, EntryHeader
 from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.retirements import VOTERS_GROUP
 from meshfold_mesh.protocol.route_statements import (

@@ -47,10 +47,10 @@ from meshfold.core.errors import (
 from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh import sites
-from meshfold_mesh.log import Retention
-from meshfold_mesh.log.client.vouchers import Vouchers
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, is_progress, pack, unpack
-from meshfold_mesh.log.writing.writer import CONFIRM_S
+from meshfold_mesh.durable import Retention
+from meshfold_mesh.durable.client.vouchers import Vouchers
+from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA, is_progress, pack, unpack
+from meshfold_mesh.durable.writing.writer import CONFIRM_S
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.link_grants import carries
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey

@@ -9,11 +9,11 @@ from typing import Any
 from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Route
 from meshfold.mesh import Node
-from meshfold_mesh.log import ProducerId, ReaderOffset, Sections
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader
-from meshfold_mesh.log.offset import EARLIER_RUNS
-from meshfold_mesh.log.options import ShareOptions
-from meshfold_mesh.log.writing.snapshots import load_values
+from meshfold_mesh.durable import ProducerId, ReaderOffset, Sections
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader
+from meshfold_mesh.durable.offset import EARLIER_RUNS
+from meshfold_mesh.durable.options import ShareOptions
+from meshfold_mesh.durable.writing.snapshots import load_values
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.producer_groups import consumer_group, group_id, group_name
 from meshfold_native import Gap, Report

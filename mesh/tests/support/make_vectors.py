@@ -12,9 +12,9 @@ from unittest import mock
 
 import msgspec
 
-from meshfold_mesh.log.entry import EntryHeader, EntryLabel, EntryRows, ProducerId, pack, ticket_for
-from meshfold_mesh.log.position import ProducerPosition
-from meshfold_mesh.log.reading.home_position import HomeEntry, HomePosition, pack_entries
+from meshfold_mesh.durable.entry import EntryHeader, EntryLabel, EntryRows, ProducerId, pack, ticket_for
+from meshfold_mesh.durable.position import ProducerPosition
+from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition, pack_entries
 from meshfold_mesh.sites import messages
 from meshfold_mesh.sites.packets import PACKET, Acknowledgement, Packet, Ping, Segment
 from meshfold_mesh.sites.rules import Budget

@@ -17,8 +17,8 @@ from hypothesis import Phase, given, note, settings, strategies
 
 from meshfold_core.operators.state_changes import Increment
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
-from meshfold_mesh.log.disk.local_store import LocalStore
-from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.durable.disk.local_store import LocalStore
+from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_testing.simulation import Simulation
 
 #: Each step, with its relative frequency.

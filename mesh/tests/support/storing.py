@@ -17,7 +17,7 @@ from meshfold.core import Event, Route, Schema, route
 from meshfold.mesh import Handler, Node, Publisher
 from meshfold.security import Capability, Grant
 from meshfold_core.model.registry import Action
-from meshfold_mesh.log.writing.progress_reporter import ProgressReporter
+from meshfold_mesh.durable.writing.progress_reporter import ProgressReporter
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant

@@ -1,4 +1,4 @@
-"""The faults of the unmodified nats-py that `transport/client.py` and `log/client/jetstream.py` work around.
+"""The faults of the unmodified nats-py that `transport/client.py` and `jetstream.py` work around.
 
 A test that fails after an upgrade means that the fault is fixed: delete the workaround that names it.
 """

@@ -23,8 +23,8 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import Versioned
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, EntryRows, ticket_for
+from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, EntryRows, ticket_for
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import Quota, Retention, Writer
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM

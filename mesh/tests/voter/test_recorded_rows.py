@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
-from meshfold_mesh.log.entry import EntryRows
+from meshfold_mesh.durable.entry import EntryRows
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 

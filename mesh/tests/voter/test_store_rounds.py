@@ -13,8 +13,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.voter.store import ledger, round_limiter, stream_monitor
 from meshfold_mesh.voter.store.counting_lag import CountingLag

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshfold_mesh.log.entry import EntryRows
+from meshfold_mesh.durable.entry import EntryRows
 from meshfold_mesh.protocol.store import Retention, StreamOffset
 from meshfold_mesh.protocol.stored_rows import StoredRowsResponse
 from meshfold_mesh.voter.store.stored_rows import WRITER_RANGES_MAX, StoredRows

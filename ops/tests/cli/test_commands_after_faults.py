@@ -17,7 +17,7 @@ from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.log.client.entry_reader import EntryReader
+from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
 from meshfold_mesh.protocol.report import REPORT, ReportQuery

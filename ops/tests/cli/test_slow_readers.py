@@ -17,9 +17,9 @@ from mesh.tests.support.reporting import found_at
 from mesh.tests.support.storing import COUNTS, disable_clock_reports, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route, sum_
-from meshfold_mesh.log.client.entry_reader import EntryReader
-from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.writing.sender import OutboxSender
+from meshfold_mesh.durable.client.entry_reader import EntryReader
+from meshfold_mesh.durable.durable_log import DurableLog
+from meshfold_mesh.durable.writing.sender import OutboxSender
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
 
@@ -62,7 +62,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ages: list[float] = []
-    monkeypatch.setattr("meshfold_mesh.log.client.entry_reader.RECENT_MS", WAIT_S * 1000)
+    monkeypatch.setattr("meshfold_mesh.durable.client.entry_reader.RECENT_MS", WAIT_S * 1000)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.bridge.share(COUNTS).ready(WAIT_S)
         await hub.bridge.read(COUNTS, since="first").ready(WAIT_S)
@@ -88,8 +88,8 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
 
     disable_clock_reports(monkeypatch)
     monkeypatch.setattr(OutboxSender, "_send", send_later)
-    monkeypatch.setattr("meshfold_mesh.log.disk.outbox.BACKLOG_MS", 0)
-    monkeypatch.setattr("meshfold_mesh.log.client.entry_reader.RECENT_MS", -1)
+    monkeypatch.setattr("meshfold_mesh.durable.disk.outbox.BACKLOG_MS", 0)
+    monkeypatch.setattr("meshfold_mesh.durable.client.entry_reader.RECENT_MS", -1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.bridge.share(COUNTS).ready(WAIT_S)
         await hub.bridge.read(COUNTS, since="first").ready(WAIT_S)

@@ -24,8 +24,8 @@ from meshfold_core.formats import VERSION_FILE, Format
 from meshfold_core.operators.checkpoint import restore_checkpoint, save_checkpoint
 from meshfold_core.stores.keyspace import VERSION_KEY
 from meshfold_core.writes.write_store import WriteStore
-from meshfold_mesh.log.disk.local_store import LocalStore
-from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.durable.disk.local_store import LocalStore
+from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.member.enrolment.backup_file import create_backup, open_backup
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings

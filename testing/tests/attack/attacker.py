@@ -22,9 +22,9 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.invariants import HasInvariants
 from meshfold_core.record_codec import Codec, VersionedCodec
-from meshfold_mesh.log import entry
-from meshfold_mesh.log.entry import EntryHeader, ProducerId, Sections
-from meshfold_mesh.log.position import ProducerPosition
+from meshfold_mesh.durable import entry
+from meshfold_mesh.durable.entry import EntryHeader, ProducerId, Sections
+from meshfold_mesh.durable.position import ProducerPosition
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.introduced import introduce
 from meshfold_mesh.protocol.call import Call

@@ -11,7 +11,7 @@ from typing import Final
 
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.ports.connectors import Source
-from meshfold_mesh.log.writing.progress_reporter import ABSENT_S
+from meshfold_mesh.durable.writing.progress_reporter import ABSENT_S
 
 __all__ = ("BACKLOG_READINGS", "ReadProgress")
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.log.disk.local_store import REMOVED
+from meshfold_mesh.durable.disk.local_store import REMOVED
 
 __all__ = ("RecentIds",)
 

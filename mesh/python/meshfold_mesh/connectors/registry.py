@@ -16,10 +16,10 @@ from meshfold_mesh.connectors.sink_runner import SinkDefinition
 from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_runner import SourceRunner
 from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.durable.earlier_runs import EarlierRuns
+from meshfold_mesh.durable.routes import DurableRoutes
+from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.live import Bridge
-from meshfold_mesh.log.earlier_runs import EarlierRuns
-from meshfold_mesh.log.routes import DurableRoutes
-from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.report import ConnectorRow

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log.supersessions import KnownSupersessions, state_of
+from meshfold_mesh.durable.supersessions import KnownSupersessions, state_of
 from meshfold_mesh.protocol.consumers import PendingCommand
 
 __all__ = ("SinkRewinds", "StateOnRoute")

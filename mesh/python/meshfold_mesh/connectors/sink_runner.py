@@ -58,9 +58,9 @@ from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.handler_calls import HandlerCalls
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.position import CLOCK_SKEW_NS
-from meshfold_mesh.log.supersessions import KnownSupersessions, state_of, supersession_of
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.position import CLOCK_SKEW_NS
+from meshfold_mesh.durable.supersessions import KnownSupersessions, state_of, supersession_of
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, PendingCommand, TaskProgress

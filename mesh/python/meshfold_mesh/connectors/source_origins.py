@@ -15,8 +15,8 @@ from meshfold_core.ports.connectors import Reading, Readings
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.read_progress import ReadProgress
 from meshfold_mesh.connectors.source_gaps import SourceGaps
-from meshfold_mesh.log.writing.outgoing import DurablePublisher
-from meshfold_mesh.log.writing.writer_clock import BatchWriter, origin_number
+from meshfold_mesh.durable.writing.outgoing import DurablePublisher
+from meshfold_mesh.durable.writing.writer_clock import BatchWriter, origin_number
 from meshfold_native import Report
 
 __all__ = ("KEY_BYTES_MAX", "SourceOrigins", "is_valid_key", "own_time_ns")

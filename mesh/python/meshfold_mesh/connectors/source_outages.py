@@ -14,8 +14,8 @@ from typing import Final
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
 from meshfold_mesh.connectors.quality_tracker import TAGS_MAX
-from meshfold_mesh.log.writing.outage import Outage
-from meshfold_mesh.log.writing.progress_reporter import ProgressReporter
+from meshfold_mesh.durable.writing.outage import Outage
+from meshfold_mesh.durable.writing.progress_reporter import ProgressReporter
 
 __all__ = ("SourceOutages",)
 

@@ -12,8 +12,8 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.ports.connectors import Reading, Readings
 from meshfold_mesh.connectors.source_gaps import SourceGaps
 from meshfold_mesh.connectors.source_origins import own_time_ns
-from meshfold_mesh.log.earlier_runs import EarlierRuns
-from meshfold_mesh.log.history.stored_events import digest_of
+from meshfold_mesh.durable.earlier_runs import EarlierRuns
+from meshfold_mesh.durable.history.stored_events import digest_of
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 
 __all__ = ("SourceRepeats",)

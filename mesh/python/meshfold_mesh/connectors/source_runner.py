@@ -17,9 +17,9 @@ from meshfold_mesh.connectors.setpoints import ServeRequests, SetpointWriter
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_store import SourceStore
-from meshfold_mesh.log.disk.committer import Committer
-from meshfold_mesh.log.earlier_runs import EarlierRuns
-from meshfold_mesh.log.writing.outgoing import DurablePublisher
+from meshfold_mesh.durable.disk.committer import Committer
+from meshfold_mesh.durable.earlier_runs import EarlierRuns
+from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.election import Election
 

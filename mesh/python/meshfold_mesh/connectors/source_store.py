@@ -32,10 +32,10 @@ from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality
 from meshfold_mesh.connectors.source_origins import KEY_BYTES_MAX, SourceOrigins, is_valid_key
 from meshfold_mesh.connectors.source_outages import SourceOutages
 from meshfold_mesh.connectors.source_repeats import SourceRepeats
-from meshfold_mesh.log.disk.committer import Committer
-from meshfold_mesh.log.earlier_runs import EarlierRuns
-from meshfold_mesh.log.writing.outage import outage_reports
-from meshfold_mesh.log.writing.outgoing import DurablePublisher
+from meshfold_mesh.durable.disk.committer import Committer
+from meshfold_mesh.durable.earlier_runs import EarlierRuns
+from meshfold_mesh.durable.writing.outage import outage_reports
+from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_native import format_level_of
 
 __all__ = ("SourceStore",)

@@ -15,7 +15,7 @@ import msgspec
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log.supersessions import KnownSupersessions, supersession_of
+from meshfold_mesh.durable.supersessions import KnownSupersessions, supersession_of
 from meshfold_mesh.protocol.supersessions import NEVER, Supersession, Supersessions
 
 __all__ = ("AppliedSupersessions",)

@@ -14,8 +14,8 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
-from meshfold_mesh.log import DurableLog
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.durable import DurableLog
+from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.latest_routes import has_snapshots
 

@@ -15,8 +15,8 @@ from meshfold_core.record_codec import NEWEST_LEVEL, EarlierShape, VersionedCode
 from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
 from meshfold_mesh.consumers.gap_records import GapRecords, GapRecordsOfLevel3
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.disk.local_rows import outbox_name
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.disk.local_rows import outbox_name
 from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
 
 __all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")

@@ -20,7 +20,7 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters, Removal
-from meshfold_mesh.log.subscriptions.accounts import Account, Accounts
+from meshfold_mesh.durable.subscriptions.accounts import Account, Accounts
 
 __all__ = ("DeadLetterAccounts",)
 

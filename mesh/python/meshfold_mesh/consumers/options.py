@@ -10,7 +10,7 @@ from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.position import ParsedPosition, Position, consumer_start
-from meshfold_mesh.log.options import ReadOptions
+from meshfold_mesh.durable.options import ReadOptions
 from meshfold_mesh.member.consumer_names import is_valid_name
 
 __all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions")

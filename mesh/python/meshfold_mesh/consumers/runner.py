@@ -31,9 +31,9 @@ from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.consumers.recent_losses import LOSS_TIMES
-from meshfold_mesh.log import DurableLog, ReaderOffset
-from meshfold_mesh.log.options import ShareOptions
-from meshfold_mesh.log.routes import DurableRoutes
+from meshfold_mesh.durable import DurableLog, ReaderOffset
+from meshfold_mesh.durable.options import ShareOptions
+from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode

@@ -14,7 +14,7 @@ import msgspec
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 
 __all__ = ("END_OF_TIME_NS", "SkipRule", "covered", "skipped_numbers", "uncovered")

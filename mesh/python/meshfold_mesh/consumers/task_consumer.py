@@ -22,7 +22,7 @@ from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.registration import Registration
 from meshfold_mesh.consumers.runner import AskReader, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import TaskSupervisor
-from meshfold_mesh.log.routes import DurableRoutes
+from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust

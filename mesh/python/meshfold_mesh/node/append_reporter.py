@@ -12,9 +12,9 @@ from typing import Final
 
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.route import UNBOUNDED_NS, max_age_ns
-from meshfold_mesh.log.entry import ProducerId
-from meshfold_mesh.log.writing.report_schedule import QUIET_S, ReportSchedule
-from meshfold_mesh.log.writing.writer import RouteWriter
+from meshfold_mesh.durable.entry import ProducerId
+from meshfold_mesh.durable.writing.report_schedule import QUIET_S, ReportSchedule
+from meshfold_mesh.durable.writing.writer import RouteWriter
 from meshfold_native import Report
 
 __all__ = ("AppendReporter",)

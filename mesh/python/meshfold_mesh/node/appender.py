@@ -24,13 +24,13 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, max_age_ns
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.outputs import BATCH_BYTES_MAX, Outputs
-from meshfold_mesh.log.entry import EntryHeader, ProducerId
-from meshfold_mesh.log.history.used_numbers import UsedNumbers
-from meshfold_mesh.log.options import ShareOptions
-from meshfold_mesh.log.routes import DurableRoutes
-from meshfold_mesh.log.writing.sealing_queue import with_meta
-from meshfold_mesh.log.writing.writer import RouteWriter
-from meshfold_mesh.log.writing.writer_clock import is_bounded
+from meshfold_mesh.durable.entry import EntryHeader, ProducerId
+from meshfold_mesh.durable.history.used_numbers import UsedNumbers
+from meshfold_mesh.durable.options import ShareOptions
+from meshfold_mesh.durable.routes import DurableRoutes
+from meshfold_mesh.durable.writing.sealing_queue import with_meta
+from meshfold_mesh.durable.writing.writer import RouteWriter
+from meshfold_mesh.durable.writing.writer_clock import is_bounded
 from meshfold_mesh.node.append_reporter import AppendReporter
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.telemetry.recorder import Recorder

@@ -23,7 +23,7 @@ from meshfold_mesh.node.lifecycle import NodeLifecycle
 if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
     from meshfold_core.history.history import History
-    from meshfold_mesh.log.history.selection import Selection
+    from meshfold_mesh.durable.history.selection import Selection
 
 __all__ = ("Exported", "export_history", "read_history", "read_latest", "route_of", "selection_of")
 
@@ -56,7 +56,7 @@ async def read_latest(
     lifecycle: NodeLifecycle, route: Route[T], selection: Selection, timeout_s: float
 ) -> dict[FullKey, Event[T]]:
     """See `Node.latest`."""
-    from meshfold_mesh.log.history.latest import LatestSearch
+    from meshfold_mesh.durable.history.latest import LatestSearch
 
     if not route.is_durable:
         raise WiringError(
@@ -83,8 +83,8 @@ async def read_history(
     :param bounds: `since` and `until` as they were written
     """
     from meshfold_core.history.history import History
-    from meshfold_mesh.log.history.cursor import Cursor
-    from meshfold_mesh.log.history.reader import HistoryReader
+    from meshfold_mesh.durable.history.cursor import Cursor
+    from meshfold_mesh.durable.history.reader import HistoryReader
 
     if limit is not None and (type(limit) is not int or limit < 1):
         raise WiringError(f"limit cannot be {limit!r}", fix="use a positive int", item="limit")
@@ -164,7 +164,7 @@ class _Chunks:
 
 def selection_of(since: Position | None, until: TimeBound | None, key: object, device: object) -> Selection:
     """Validate the conditions of a query."""
-    from meshfold_mesh.log.history.selection import Selection
+    from meshfold_mesh.durable.history.selection import Selection
 
     since_ns = None if since is None else parse_position(since, ("first", "time")).event_time_ns
     until_ns = None if until is None else bound_ns(until, "until")

@@ -99,7 +99,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan
     from meshfold_mesh.consumers.pipelines.operators_task import Build
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
-    from meshfold_mesh.log.subscriptions.follower import StreamBatch
+    from meshfold_mesh.durable.subscriptions.follower import StreamBatch
     from meshfold_mesh.node.admin import NodeAdmin
     from meshfold_mesh.node.node_tokens import NodeTokens
     from meshfold_mesh.node.replica_consumers import CompanionNode

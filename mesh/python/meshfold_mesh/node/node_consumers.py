@@ -131,7 +131,7 @@ class NodeConsumers:
         self, r: Route[T], start: ParsedPosition, capacity: int, *, provisional: bool
     ) -> EventStream[T]:
         """See `Node.stream`, for a position other than `now`. Like a pipeline, it has a reader of its own."""
-        from meshfold_mesh.log.options import ReadOptions
+        from meshfold_mesh.durable.options import ReadOptions
 
         if not r.has_history:
             raise WiringError(

@@ -36,8 +36,8 @@ from meshfold_mesh.node.value_batch import PART_EVENTS, ValueBatch
 from meshfold_mesh.telemetry.app_spans import in_active_trace
 
 if TYPE_CHECKING:
-    from meshfold_mesh.log.subscriptions.follower import StreamBatch
-    from meshfold_mesh.log.writing.attribution import RouteAttribution
+    from meshfold_mesh.durable.subscriptions.follower import StreamBatch
+    from meshfold_mesh.durable.writing.attribution import RouteAttribution
     from meshfold_mesh.node.tokens.principal import TokenPrincipal
 
 __all__ = ("NodeRoutes",)
@@ -79,7 +79,7 @@ class NodeRoutes:
         grace = None if grace is None else to_seconds(grace, "grace")
         options = None
         if check_route(r).is_durable or outbox_bytes is not None or token is not None:
-            from meshfold_mesh.log.options import ShareOptions
+            from meshfold_mesh.durable.options import ShareOptions
 
             options = ShareOptions.of(r, outbox_bytes, token)
 
@@ -237,7 +237,7 @@ class NodeRoutes:
         self, r: Route[T], since: Position, cursor: str | None, *, provisional: bool
     ) -> AsyncGenerator[StreamBatch[T]]:
         """See `Node.stream`, with `batches=True`."""
-        from meshfold_mesh.log.subscriptions.follower import Follower
+        from meshfold_mesh.durable.subscriptions.follower import Follower
 
         start = parse_position(since, ("first", "now", "time"))
         if not r.has_history or r.placeholders:
@@ -254,7 +254,7 @@ class NodeRoutes:
         """See `node.bridge.read`."""
         options = None
         if check_route(r).is_durable or latest or since is not None:
-            from meshfold_mesh.log.options import ReadOptions, require_durable
+            from meshfold_mesh.durable.options import ReadOptions, require_durable
 
             require_durable(r, "since= and latest= do not apply")
             if not latest and r.has_history and (since is not None or not r.latest):
@@ -357,7 +357,7 @@ async def _wait_for_discovery(bridge: Publisher, timeout_s: float) -> None:
 def _require_level(route: Route[Any], until: Level, *, is_stored: bool) -> None:
     check_choice("until", until, LEVELS)
     if route.local:
-        from meshfold_mesh.log.options import require_reachable
+        from meshfold_mesh.durable.options import require_reachable
 
         require_reachable(route, until)
     if not is_stored:

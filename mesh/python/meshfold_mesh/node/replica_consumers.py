@@ -31,8 +31,8 @@ from meshfold_mesh.base.supervised import State, Supervised
 from meshfold_mesh.consumers.consumer import Consumer, TaskStatus, name_in_use
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
-from meshfold_mesh.log.lazy_log import LazyLog
-from meshfold_mesh.log.writing.attribution import HandlerOutputs
+from meshfold_mesh.durable.lazy_log import LazyLog
+from meshfold_mesh.durable.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.enrolment.replica_folder import replica_lock, try_lock
 from meshfold_mesh.node.processing.handler import Handler
 from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner

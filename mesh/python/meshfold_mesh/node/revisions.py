@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 from meshfold_core.model.route import Route
-from meshfold_mesh.log.lazy_log import LazyLog
+from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.reporter import Reporter
@@ -82,7 +82,7 @@ class Revisions:
 
     async def dry_run(self, route: Route[Any]) -> None:
         """Raise the error with which a durable route would be rejected if this node published on it."""
-        from meshfold_mesh.log.options import ShareOptions
+        from meshfold_mesh.durable.options import ShareOptions
 
         if not route.local:
             options = ShareOptions.of(route)

@@ -27,6 +27,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.shutdown import Running
 from meshfold_mesh.base.unawaited_errors import log_unawaited_errors
+from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.live import Bridge, Publisher, Subscriber
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.declarer import LiveDeclarer
@@ -38,7 +39,6 @@ from meshfold_mesh.live.resumption import RouteResumer
 from meshfold_mesh.live.retained_client import RetainedClient
 from meshfold_mesh.live.retained_server import RetainedServer
 from meshfold_mesh.live.sealing_rule import SealingRule
-from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -91,7 +91,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.delivery.handler_spec import HandlerSpec
-    from meshfold_mesh.log.options import ReadOptions
+    from meshfold_mesh.durable.options import ReadOptions
     from meshfold_mesh.node.appender import Appender
     from meshfold_mesh.node.processing.calls import Calls
     from meshfold_mesh.node.tokens.authenticator import Authenticator
@@ -566,7 +566,7 @@ class Session:
 
             return self.start_handler(*handler_tasks(options, route, spec))
 
-        from meshfold_mesh.log.options import ReadOptions
+        from meshfold_mesh.durable.options import ReadOptions
         from meshfold_mesh.node.processing.live_handler import LiveHandler
 
         def read() -> Bridge | None:

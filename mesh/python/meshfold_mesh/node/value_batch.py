@@ -14,7 +14,7 @@ from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.route import Route
 
 if TYPE_CHECKING:
-    from meshfold_mesh.log.writing.attribution import RouteAttribution
+    from meshfold_mesh.durable.writing.attribution import RouteAttribution
 
 __all__ = ("PART_EVENTS", "ValueBatch")
 

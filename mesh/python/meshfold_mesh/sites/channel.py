@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshfold_mesh.log.offset import SequenceRanges
-from meshfold_mesh.log.reading.home_position import START, HomePosition
+from meshfold_mesh.durable.offset import SequenceRanges
+from meshfold_mesh.durable.reading.home_position import START, HomePosition
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.sites.chunk_runs import OpenRun
 from meshfold_mesh.sites.messages import (

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from meshfold_core.model.registry import FrameKind
-from meshfold_mesh.log.entry import fill_entries
+from meshfold_mesh.durable.entry import fill_entries
 from meshfold_security.frame import Flags, Header
 
 __all__ = ("RUN_MAX", "OpenRun", "fill_bundles")

@@ -16,16 +16,16 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.client.vouchers import Vouchers
-from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, is_from_voter, is_statement
-from meshfold_mesh.log.reading.deduplicator import Deduplicator
-from meshfold_mesh.log.reading.frames import StoredFrame, StoredFrames
-from meshfold_mesh.log.reading.home_position import Completeness, HomeEntry, HomePosition
-from meshfold_mesh.log.reading.mirrored import MirroredBatch, unwrap
-from meshfold_mesh.log.reading.missing_events import MissingEvents
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.vouchers import Vouchers
+from meshfold_mesh.durable.durable_log import DurableLog
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, is_from_voter, is_statement
+from meshfold_mesh.durable.reading.deduplicator import Deduplicator
+from meshfold_mesh.durable.reading.frames import StoredFrame, StoredFrames
+from meshfold_mesh.durable.reading.home_position import Completeness, HomeEntry, HomePosition
+from meshfold_mesh.durable.reading.mirrored import MirroredBatch, unwrap
+from meshfold_mesh.durable.reading.missing_events import MissingEvents
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.trust import MeshTrust

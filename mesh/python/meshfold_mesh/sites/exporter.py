@@ -15,8 +15,8 @@ from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import FrameRejected, MeshfoldError
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
-from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import (
+from meshfold_mesh.durable.durable_log import DurableLog
+from meshfold_mesh.durable.entry import (
     PROGRESS_SCHEMA,
     SNAPSHOT_SCHEMA,
     is_replaceable,
@@ -25,7 +25,7 @@ from meshfold_mesh.log.entry import (
     pack,
     unpack,
 )
-from meshfold_mesh.log.reading.home_position import START, Completeness, HomePosition, pack_entries
+from meshfold_mesh.durable.reading.home_position import START, Completeness, HomePosition, pack_entries
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites.channel import Channel

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 from meshfold_core.errors import FrameRejected, SchemaMismatch
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
-from meshfold_mesh.log import DurableLog, ProducerId, Sections
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, fill_entries, unpack
-from meshfold_mesh.log.reading.home_position import START, HomeEntry
+from meshfold_mesh.durable import DurableLog, ProducerId, Sections
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, EntryHeader, fill_entries, unpack
+from meshfold_mesh.durable.reading.home_position import START, HomeEntry
 from meshfold_mesh.protocol.route_statements import SITE_STATEMENT, RecordStatement
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.protocol.store import DeclareResponse

@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from meshfold_core.model.address import Address
-from meshfold_mesh.log.reading.home_position import START, Completeness, HomePosition
+from meshfold_mesh.durable.reading.home_position import START, Completeness, HomePosition
 from meshfold_mesh.protocol.site_names import METADATA, mirror_of, origin_of
 from meshfold_mesh.protocol.streams import alias_of
 from meshfold_mesh.sites.channel import Channel

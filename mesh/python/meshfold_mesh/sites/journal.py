@@ -16,9 +16,9 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.formats import Format
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.log.disk.sqlite import connect, typed_errors
-from meshfold_mesh.log.entry import is_statement, unpack
-from meshfold_mesh.log.reading.home_position import START, HomePosition
+from meshfold_mesh.durable.disk.sqlite import connect, typed_errors
+from meshfold_mesh.durable.entry import is_statement, unpack
+from meshfold_mesh.durable.reading.home_position import START, HomePosition
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.chunk_runs import RUN_MAX
 from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle, StoredTotals

@@ -12,8 +12,8 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, is_for_reader, unpack
-from meshfold_mesh.log.reading.home_position import HomeEntry, HomePosition, unpack_entries
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, is_for_reader, unpack
+from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition, unpack_entries
 from meshfold_mesh.protocol.store import Retention
 from meshfold_mesh.sites.rules import Budget
 from meshfold_security.frame import Flags, Header

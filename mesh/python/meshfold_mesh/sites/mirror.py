@@ -9,10 +9,10 @@ import hashlib
 from typing import Final
 
 from meshfold_core.model.registry import FrameKind
-from meshfold_mesh.log import Sections
-from meshfold_mesh.log.entry import WITH_GAPS_SEQ, has_gaps, is_progress, unpack
-from meshfold_mesh.log.reading.home_position import Completeness, HomeEntry, pack_entries, unpack_entries
-from meshfold_mesh.log.reading.mirrored import MIRRORED_BATCH, MIRRORED_PAYLOADS, MirroredBatch
+from meshfold_mesh.durable import Sections
+from meshfold_mesh.durable.entry import WITH_GAPS_SEQ, has_gaps, is_progress, unpack
+from meshfold_mesh.durable.reading.home_position import Completeness, HomeEntry, pack_entries, unpack_entries
+from meshfold_mesh.durable.reading.mirrored import MIRRORED_BATCH, MIRRORED_PAYLOADS, MirroredBatch
 from meshfold_mesh.sites.messages import Bundle
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Flags, Header
 

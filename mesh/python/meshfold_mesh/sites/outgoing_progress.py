@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final, NamedTuple
 
-from meshfold_mesh.log.reading.home_position import START, Completeness, HomePosition
+from meshfold_mesh.durable.reading.home_position import START, Completeness, HomePosition
 from meshfold_mesh.protocol.site_names import origin_of
 from meshfold_mesh.sites.exporter import ChannelExporter
 from meshfold_mesh.sites.statement_sender import Collected

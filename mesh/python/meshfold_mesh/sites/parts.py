@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from meshfold_core.model.route import Route
-from meshfold_mesh.log.reading.home_position import HomePosition
-from meshfold_mesh.log.routes import DurableRoutes
+from meshfold_mesh.durable.reading.home_position import HomePosition
+from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing

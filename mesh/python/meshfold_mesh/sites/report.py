@@ -9,7 +9,7 @@ import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import Address
-from meshfold_mesh.log.entry import unpack
+from meshfold_mesh.durable.entry import unpack
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.link_report import ChannelRow, LinkReport, LinkState, SiteBudget

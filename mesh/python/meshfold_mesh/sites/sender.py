@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected
-from meshfold_mesh.log.entry import is_progress, unpack
-from meshfold_mesh.log.offset import SequenceRanges
+from meshfold_mesh.durable.entry import is_progress, unpack
+from meshfold_mesh.durable.offset import SequenceRanges
 from meshfold_mesh.protocol.site_names import address_of
 from meshfold_mesh.sites.channel import Channel, Statement
 from meshfold_mesh.sites.journal import LinkJournal

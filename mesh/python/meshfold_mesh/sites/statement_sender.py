@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from meshfold_mesh.log.reading.home_position import HomePosition
+from meshfold_mesh.durable.reading.home_position import HomePosition
 from meshfold_mesh.sites.messages import STATED_ROUTES_MAX, CompleteUntil
 from meshfold_mesh.sites.sender import ChannelSender
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from meshfold_core.errors import MeshfoldError
-from meshfold_mesh.log.reading.home_position import START, HomePosition
+from meshfold_mesh.durable.reading.home_position import START, HomePosition
 from meshfold_mesh.member.enrolment.link_grants import carried, selects
 from meshfold_mesh.protocol.store_changes import DURABLE_CHANGES, ChangesQuery
 from meshfold_mesh.rpc.voter_client import VoterClient

@@ -553,7 +553,7 @@ class HardenedClient(Client):
         """Extend the timeout once the server has sent its greeting.
 
         nats-py has one timeout for all steps, but it must be short for a silent server and long for a login:
-        `test_a_node_logs_in_over_a_very_slow_connection` in `mesh/tests/log/test_slow_connections.py`.
+        `test_a_node_logs_in_over_a_very_slow_connection` in `mesh/tests/durable/test_slow_connections.py`.
         """
         if initial_connection:
             msgspec.convert(info, _Info)

@@ -20,7 +20,7 @@ from typing import Any, Final
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_mesh.log.entry import ProducerId, Sections
+from meshfold_mesh.durable.entry import ProducerId, Sections
 from meshfold_native import set_batch_origins
 from testing.tests.life.model.history import Expectation, WindowCounts
 from testing.tests.life.model.isolation import is_waiting

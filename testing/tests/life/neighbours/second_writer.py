@@ -15,8 +15,8 @@ import meshfold as mf
 from mesh.tests.support.forgery import role_group, store_as, task_id
 from mesh.tests.support.node_parts import parts_of
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_mesh.log import ProducerId
-from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.durable import ProducerId
+from meshfold_mesh.durable.options import ShareOptions
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.node.appender import _id_of
 from meshfold_mesh.node.tokens.principal import TokenPrincipal

@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, SavedParts
-from meshfold_mesh.log import ProducerId
+from meshfold_mesh.durable import ProducerId
 
 __all__ = ("Checkpoints",)
 

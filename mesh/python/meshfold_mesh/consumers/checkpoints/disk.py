@@ -27,10 +27,10 @@ from meshfold_mesh.consumers.checkpoints.records import (
     OutputBatch,
     SavedParts,
 )
-from meshfold_mesh.log import ProducerId
-from meshfold_mesh.log.disk.committer import Committer
-from meshfold_mesh.log.disk.local_store import OutboxTotals
-from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.durable import ProducerId
+from meshfold_mesh.durable.disk.committer import Committer
+from meshfold_mesh.durable.disk.local_store import OutboxTotals
+from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_security.at_rest import AtRestCipher

@@ -18,14 +18,14 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.delivery.newest_results import NewestResults
-from meshfold_mesh.log import ProducerId
-from meshfold_mesh.log.disk.local_rows import outbox_name
-from meshfold_mesh.log.disk.write_ahead_log import Row
-from meshfold_mesh.log.entry import EntryHeader
-from meshfold_mesh.log.options import ShareOptions
-from meshfold_mesh.log.routes import DurableRoutes
-from meshfold_mesh.log.writing.attribution import RouteAttribution
-from meshfold_mesh.log.writing.writer import RouteWriter
+from meshfold_mesh.durable import ProducerId
+from meshfold_mesh.durable.disk.local_rows import outbox_name
+from meshfold_mesh.durable.disk.write_ahead_log import Row
+from meshfold_mesh.durable.entry import EntryHeader
+from meshfold_mesh.durable.options import ShareOptions
+from meshfold_mesh.durable.routes import DurableRoutes
+from meshfold_mesh.durable.writing.attribution import RouteAttribution
+from meshfold_mesh.durable.writing.writer import RouteWriter
 from meshfold_native import batch_events
 
 __all__ = ("BATCH_BYTES_MAX", "Outputs")

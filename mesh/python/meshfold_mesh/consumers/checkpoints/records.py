@@ -13,7 +13,7 @@ import msgspec
 
 from meshfold_core.operators.state_changes import Increment
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.log.position import ProducerPosition
+from meshfold_mesh.durable.position import ProducerPosition
 
 __all__ = (
     "CHANGELOG_RECORD",

@@ -14,8 +14,8 @@ from meshfold_core.operators.state_changes import Increment
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
-from meshfold_mesh.log.offset import TABLES, ReaderOffset
-from meshfold_mesh.log.offset_table import TableVersion, changed_keys, version_of
+from meshfold_mesh.durable.offset import TABLES, ReaderOffset
+from meshfold_mesh.durable.offset_table import TableVersion, changed_keys, version_of
 
 __all__ = ("SavedOffset",)
 

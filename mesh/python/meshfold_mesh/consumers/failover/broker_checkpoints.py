@@ -18,8 +18,8 @@ from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBa
 from meshfold_mesh.consumers.failover.changelog import ChangelogTrimmer, TaskChangelog
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
-from meshfold_mesh.log import ProducerId
-from meshfold_mesh.log.entry import EntryHeader
+from meshfold_mesh.durable import ProducerId
+from meshfold_mesh.durable.entry import EntryHeader
 from meshfold_mesh.protocol.consumers import CONSUMER_PENDING, PendingQuery
 from meshfold_mesh.protocol.producer_groups import consumer_group
 from meshfold_mesh.rpc.voter_client import TRANSIENT

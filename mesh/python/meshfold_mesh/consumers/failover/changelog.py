@@ -35,7 +35,7 @@ from meshfold_mesh.consumers.failover.local_copy import LocalCopy
 from meshfold_mesh.consumers.options import STATE_BYTES_MAX
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import DurableLog, LogReader, ProducerId, Sections
+from meshfold_mesh.durable import DurableLog, LogReader, ProducerId, Sections
 from meshfold_mesh.protocol.store import WRITERS_TOLD_MAX
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_security import Identity

@@ -28,7 +28,7 @@ from meshfold_mesh.consumers.repair import pending_repair
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import TaskSupervisor
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
-from meshfold_mesh.log import Retention
+from meshfold_mesh.durable import Retention
 
 __all__ = ("FailoverSupervisor",)
 

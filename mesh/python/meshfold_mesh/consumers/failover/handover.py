@@ -42,7 +42,7 @@ from meshfold_mesh.consumers.partitions.assignment import (
 from meshfold_mesh.consumers.partitions.filtered_offsets import completed, reduced
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, is_function
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.durable import ReaderOffset
 
 __all__ = ("PENDING", "AssignmentChange", "ClaimedTask", "Handover", "find_change")
 

@@ -15,10 +15,10 @@ from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import CHANGELOG_RECORD, ChangelogRecord, ChangelogState
-from meshfold_mesh.log import DurableLog, Sections
-from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
-from meshfold_mesh.log.disk.write_ahead_log import Row
-from meshfold_mesh.log.entry import EntryHeader, pack, unpack
+from meshfold_mesh.durable import DurableLog, Sections
+from meshfold_mesh.durable.disk.local_store import LocalStore, OutboxTotals
+from meshfold_mesh.durable.disk.write_ahead_log import Row
+from meshfold_mesh.durable.entry import EntryHeader, pack, unpack
 from meshfold_mesh.member.this_node import ThisNode
 
 __all__ = ("LocalCopy",)

@@ -38,7 +38,7 @@ from meshfold_mesh.consumers.failover.handover import AssignmentChange, ClaimedT
 from meshfold_mesh.consumers.failover.roster import Roster, TaskReport
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT
 from meshfold_mesh.consumers.supervisor import is_transient
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.member.consumer_names import may_run
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_LIST,

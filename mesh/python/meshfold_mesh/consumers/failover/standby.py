@@ -16,7 +16,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import ChangelogState
 from meshfold_mesh.consumers.failover.changelog import ChangelogReader
-from meshfold_mesh.log import DurableLog
+from meshfold_mesh.durable import DurableLog
 
 __all__ = ("Standby",)
 

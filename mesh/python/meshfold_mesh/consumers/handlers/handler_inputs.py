@@ -26,12 +26,12 @@ from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import skipped_numbers
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake, ValidatedEvents
-from meshfold_mesh.log import LogReader, ReaderOffset
-from meshfold_mesh.log.client.entry_reader import Lag
-from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.log.reading.offset_tracker import OffsetTracker, OpenBatch
-from meshfold_mesh.log.reading.seeker import Seeker
-from meshfold_mesh.log.subscriptions.accounts import Account, Accounts
+from meshfold_mesh.durable import LogReader, ReaderOffset
+from meshfold_mesh.durable.client.entry_reader import Lag
+from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.durable.reading.offset_tracker import OffsetTracker, OpenBatch
+from meshfold_mesh.durable.reading.seeker import Seeker
+from meshfold_mesh.durable.subscriptions.accounts import Account, Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.supersessions import NEVER

@@ -44,8 +44,8 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.handler_calls import RETRY_FOREVER, HandlerCalls
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.delivery.keyed_queue import WaitingEvent
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.writing.attribution import HandlerOutputs
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, ConsumerKind, TaskProgress

@@ -32,8 +32,8 @@ from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.consumers.runner import RunContext, producer_shares
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.store import StreamOffset
 

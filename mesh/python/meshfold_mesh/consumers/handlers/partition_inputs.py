@@ -16,8 +16,8 @@ from meshfold_mesh.consumers.handlers.handler_state import HandlerState
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, PartitionSlice
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.reading.offset_tracker import OpenBatch
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.reading.offset_tracker import OpenBatch
 from meshfold_mesh.protocol.route_rows import FlowRow
 
 __all__ = ("HandlerPartitionInputs",)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from meshfold_core.model.event import Event
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
+from meshfold_mesh.durable.offset import TIMES, ReaderOffset, SequenceRanges
 
 __all__ = (
     "ASSIGNMENT",

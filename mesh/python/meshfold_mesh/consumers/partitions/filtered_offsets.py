@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from meshfold_core.model.address import Address
-from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.partition import Partition
 

@@ -21,9 +21,9 @@ from meshfold_mesh.consumers.partitions.shared_reader import ReaderPool
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, items_by_partition
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.input_time import input_time_of
-from meshfold_mesh.log import DurableLog, ReaderOffset
-from meshfold_mesh.log.reading.seeker import Seeker
-from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
+from meshfold_mesh.durable import DurableLog, ReaderOffset
+from meshfold_mesh.durable.reading.seeker import Seeker
+from meshfold_mesh.durable.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
 from meshfold_mesh.protocol.store import StreamOffset

@@ -28,10 +28,10 @@ from meshfold_mesh.consumers.partitions.shared_reader import QUEUE_BYTES, Reader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
 from meshfold_mesh.consumers.skip_rules import uncovered
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.client.entry_reader import Lag
-from meshfold_mesh.log.reading.seeker import Seeker
-from meshfold_mesh.log.reading.unread_events import (
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.client.entry_reader import Lag
+from meshfold_mesh.durable.reading.seeker import Seeker
+from meshfold_mesh.durable.reading.unread_events import (
     StoredTimes,
 )
 from meshfold_mesh.protocol.store import SIZE_BYTES, RouteState, StreamOffset

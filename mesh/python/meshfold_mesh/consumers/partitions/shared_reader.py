@@ -26,9 +26,9 @@ from meshfold_mesh.consumers.partitions.assignment import event_numbers
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_batches
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.input_time import input_time_of
-from meshfold_mesh.log import DurableLog, ReaderOffset
-from meshfold_mesh.log.reading.seeker import Seeker
-from meshfold_mesh.log.reading.unread_events import (
+from meshfold_mesh.durable import DurableLog, ReaderOffset
+from meshfold_mesh.durable.reading.seeker import Seeker
+from meshfold_mesh.durable.reading.unread_events import (
     StoredTimes,
 )
 from meshfold_mesh.protocol.store import StreamOffset

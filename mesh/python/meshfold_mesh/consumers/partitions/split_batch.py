@@ -20,7 +20,7 @@ from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.partitions.keys import KeyedEvents
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log.offset import ReaderOffset, UnfinishedRange
+from meshfold_mesh.durable.offset import ReaderOffset, UnfinishedRange
 from meshfold_mesh.protocol.store import StreamOffset
 
 __all__ = ("SplitBatch", "items_by_partition", "without_batches", "without_events")

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.model.route import Route
-from meshfold_mesh.log import DurableLog, ReaderOffset
-from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
+from meshfold_mesh.durable import DurableLog, ReaderOffset
+from meshfold_mesh.durable.subscriptions.acknowledger import Acknowledger
 
 __all__ = ("QUIET_S_MIN", "CheckpointPace")
 

@@ -17,9 +17,9 @@ from meshfold_core.model.route import Route
 from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.delivery.intake import Intake
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.history.scanner import Scanner
-from meshfold_mesh.log.history.stored_events import digest_of
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.history.scanner import Scanner
+from meshfold_mesh.durable.history.stored_events import digest_of
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import batch_events, runs_since
 

@@ -16,7 +16,7 @@ from meshfold_mesh.consumers.pipelines.lookback import assigns_times
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_mesh.log.reading.unread_events import CLOCK_SET_NS
+from meshfold_mesh.durable.reading.unread_events import CLOCK_SET_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import Gap, accept_gaps, batch_events, first_partial, known_routes, split_key, take_gaps
 

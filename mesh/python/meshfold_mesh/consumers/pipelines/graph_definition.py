@@ -39,9 +39,9 @@ from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.unpartitioned_inputs import UnpartitionedInputs
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, producer_shares
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.earlier_runs import QUERY_S
-from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.earlier_runs import QUERY_S
+from meshfold_mesh.durable.reading.seeker import Seeker
 from meshfold_mesh.protocol.consumers import ConsumerCommand
 from meshfold_native import end_report
 

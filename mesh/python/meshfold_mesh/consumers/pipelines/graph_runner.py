@@ -35,7 +35,7 @@ from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.window_size_limit import WindowSizeLimit
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.work_item import WorkItem
-from meshfold_mesh.log import ProducerId, ReaderOffset
+from meshfold_mesh.durable import ProducerId, ReaderOffset
 from meshfold_mesh.protocol.consumers import ConsumerCommand, QueueDetails, TaskProgress
 from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow

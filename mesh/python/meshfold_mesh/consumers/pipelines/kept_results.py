@@ -23,8 +23,8 @@ from meshfold_mesh.consumers.gap_records import GapRecords
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.log.earlier_runs import QUERY_S
-from meshfold_mesh.log.history.stored_windows import StoredWindows, span_of
+from meshfold_mesh.durable.earlier_runs import QUERY_S
+from meshfold_mesh.durable.history.stored_windows import StoredWindows, span_of
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import StageInfo, batch_events, runs_since
 

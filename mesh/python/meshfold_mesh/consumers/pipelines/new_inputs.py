@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from meshfold_core.model.route import Route
-from meshfold_mesh.log import DurableLog, ReaderOffset
-from meshfold_mesh.log.offset import TABLES, UnfinishedRange
+from meshfold_mesh.durable import DurableLog, ReaderOffset
+from meshfold_mesh.durable.offset import TABLES, UnfinishedRange
 from meshfold_mesh.protocol.partition import Partition
 
 __all__ = ("extended_offset",)

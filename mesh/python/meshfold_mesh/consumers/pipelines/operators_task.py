@@ -56,7 +56,7 @@ from meshfold_mesh.consumers.pipelines.task import (
     TaskSpec,
 )
 from meshfold_mesh.consumers.pipelines.task_actors import TaskActors, UncollectedTicks
-from meshfold_mesh.log import ProducerId
+from meshfold_mesh.durable import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_native import (
     OperatorInfo,

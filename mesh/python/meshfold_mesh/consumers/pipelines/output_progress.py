@@ -27,9 +27,9 @@ from meshfold_core.model.route import UNBOUNDED_NS, Route, max_age_ns
 from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, TASK_STOP_SEQ, progress_batch
-from meshfold_mesh.log.options import ShareOptions
-from meshfold_mesh.log.writing.progress_reporter import INTERVAL_S, QUIET_SHARE, SPARSE_S_MAX, fills_route
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, TASK_STOP_SEQ, progress_batch
+from meshfold_mesh.durable.options import ShareOptions
+from meshfold_mesh.durable.writing.progress_reporter import INTERVAL_S, QUIET_SHARE, SPARSE_S_MAX, fills_route
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_native import (
     OperatorInfo,

@@ -17,7 +17,7 @@ from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInpu
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.durable import ReaderOffset
 
 __all__ = ("PartitionInputs",)
 

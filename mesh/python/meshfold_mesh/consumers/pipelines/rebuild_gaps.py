@@ -33,8 +33,8 @@ from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.position import CLOCK_SKEW_NS
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import Gap, batch_events, event_gap, first_partial, push_rebuild_gap

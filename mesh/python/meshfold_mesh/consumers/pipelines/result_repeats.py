@@ -27,12 +27,12 @@ from meshfold_mesh.consumers.pipelines.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_mesh.log.disk.local_rows import outbox_name
-from meshfold_mesh.log.disk.restores import Restore
-from meshfold_mesh.log.earlier_runs import EarlierRuns
-from meshfold_mesh.log.history.stored_events import AHEAD_NS
-from meshfold_mesh.log.history.stored_windows import span_of
-from meshfold_mesh.log.writing.writer_clock import load_writers
+from meshfold_mesh.durable.disk.local_rows import outbox_name
+from meshfold_mesh.durable.disk.restores import Restore
+from meshfold_mesh.durable.earlier_runs import EarlierRuns
+from meshfold_mesh.durable.history.stored_events import AHEAD_NS
+from meshfold_mesh.durable.history.stored_windows import span_of
+from meshfold_mesh.durable.writing.writer_clock import load_writers
 from meshfold_native import Gap, Report, batch_events, runs_since, taint_batch
 
 __all__ = ("ResultRepeats",)

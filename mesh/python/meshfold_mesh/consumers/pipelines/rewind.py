@@ -19,8 +19,8 @@ import msgspec
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_mesh.log.offset import EARLIER_RUNS, TIMES, ReaderOffset
-from meshfold_mesh.log.position import CLOCK_SKEW_NS
+from meshfold_mesh.durable.offset import EARLIER_RUNS, TIMES, ReaderOffset
+from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.member.route_claims import parse_address
 
 __all__ = ("Rewind",)

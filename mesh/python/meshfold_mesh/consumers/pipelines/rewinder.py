@@ -25,7 +25,7 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER

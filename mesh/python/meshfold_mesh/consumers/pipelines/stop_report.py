@@ -15,7 +15,7 @@ from meshfold_mesh.consumers.pipelines.lookback import holds_events
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.log.entry import STOP_LEVEL
+from meshfold_mesh.durable.entry import STOP_LEVEL
 
 __all__ = ("plan_stop_report",)
 

@@ -10,7 +10,7 @@ from meshfold_mesh.consumers.batch_decoder import BatchDecoder
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import LogReader, ReaderOffset
+from meshfold_mesh.durable import LogReader, ReaderOffset
 from meshfold_native import preload_table
 
 __all__ = ("StoredTables",)

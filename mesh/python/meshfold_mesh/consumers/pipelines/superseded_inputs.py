@@ -15,7 +15,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log.supersessions import KnownSupersessions, state_of
+from meshfold_mesh.durable.supersessions import KnownSupersessions, state_of
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.gaps import rewind_command
 from meshfold_mesh.protocol.supersessions import NEVER, Supersession

@@ -19,7 +19,7 @@ from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold_mesh.consumers.pipelines.state_sources import RebuildNeeds
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
-from meshfold_mesh.log.options import ReadOptions
+from meshfold_mesh.durable.options import ReadOptions
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, QueueDetails
 from meshfold_mesh.protocol.supersessions import Limitation

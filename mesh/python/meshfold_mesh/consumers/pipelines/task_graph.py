@@ -45,7 +45,7 @@ from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.delivery.input_time import input_time_of
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import (
     Gap,

@@ -18,8 +18,8 @@ from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_planner import CrashProbe
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
-from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.position import ProducerPosition
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.position import ProducerPosition
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.supersessions import NEVER, STATE_ID_BYTES
 from meshfold_native import (

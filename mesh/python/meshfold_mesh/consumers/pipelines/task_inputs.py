@@ -49,12 +49,12 @@ from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncovered
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import LogReader, ReaderOffset
-from meshfold_mesh.log.offset import UnfinishedRange
-from meshfold_mesh.log.reading.unread_events import (
+from meshfold_mesh.durable import LogReader, ReaderOffset
+from meshfold_mesh.durable.offset import UnfinishedRange
+from meshfold_mesh.durable.reading.unread_events import (
     RouteReport,
 )
-from meshfold_mesh.log.subscriptions.accounts import Accounts
+from meshfold_mesh.durable.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_native import Gap, Report

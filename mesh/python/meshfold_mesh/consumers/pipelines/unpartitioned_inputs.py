@@ -16,8 +16,8 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
-from meshfold_mesh.log import LogReader
-from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.durable import LogReader
+from meshfold_mesh.durable.reading.seeker import Seeker
 
 __all__ = ("UnpartitionedInputs",)
 

@@ -20,8 +20,8 @@ from meshfold_mesh.consumers.pipelines.lookback import assigns_times
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.log import LogReader, ReaderOffset
-from meshfold_mesh.log.reading.unread_events import (
+from meshfold_mesh.durable import LogReader, ReaderOffset
+from meshfold_mesh.durable.reading.unread_events import (
     RouteReport,
     StoredTimes,
     UnreadEvents,

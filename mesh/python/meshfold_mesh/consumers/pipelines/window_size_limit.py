@@ -13,7 +13,7 @@ from meshfold_core.errors import TooLarge
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.durable import ReaderOffset
 
 __all__ = ("WindowSizeLimit",)
 

@@ -12,7 +12,7 @@ from meshfold_core.flow.mailbox import MailboxConfig
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route, require_same_schema
 from meshfold_mesh.consumers.dead_letters import DEAD_BYTES_MAX
-from meshfold_mesh.log.options import ReadOptions
+from meshfold_mesh.durable.options import ReadOptions
 from meshfold_mesh.member.consumer_names import consumer_pattern
 from meshfold_native import JobTable
 

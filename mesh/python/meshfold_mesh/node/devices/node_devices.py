@@ -115,7 +115,7 @@ class NodeDevices:
                 self._publish_state(device)
 
     def _publish_state(self, device: _Device) -> None:
-        from meshfold_mesh.log.options import ShareOptions
+        from meshfold_mesh.durable.options import ShareOptions
         from meshfold_mesh.node.devices.state_publisher import StatePublisher
 
         if (running := self._running) is None:

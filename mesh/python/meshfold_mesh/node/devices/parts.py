@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.live.bridges import Bridges
-from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust

@@ -23,8 +23,8 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_core.writes.binding import Shadow, ShadowState
 from meshfold_core.writes.device_state import DeviceState, field_value
-from meshfold_mesh.log.history.latest import LatestSearch
-from meshfold_mesh.log.history.selection import Selection
+from meshfold_mesh.durable.history.latest import LatestSearch
+from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.node.devices.parts import DeviceParts
 from meshfold_mesh.protocol.remote_errors import VALUE_CHARS_MAX, bounded_text
 from meshfold_native import now_ns

@@ -23,7 +23,7 @@ from meshfold_core.errors import (
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.log.lazy_log import LazyLog
+from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.member.authorization import administers, require_admin
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
@@ -48,9 +48,9 @@ from meshfold_security import Identity
 
 if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
-    from meshfold_mesh.log.history.reader import TakeEvents
-    from meshfold_mesh.log.history.selection import Selection
-    from meshfold_mesh.log.subscriptions.latest_batches import LatestBatch
+    from meshfold_mesh.durable.history.reader import TakeEvents
+    from meshfold_mesh.durable.history.selection import Selection
+    from meshfold_mesh.durable.subscriptions.latest_batches import LatestBatch
 
 __all__ = ("Inspector", "Peer", "Peers")
 
@@ -301,8 +301,8 @@ class Inspector:
 
         It raises the same errors as that method.
         """
-        from meshfold_mesh.log.history.cursor import Cursor
-        from meshfold_mesh.log.history.reader import HistoryReader
+        from meshfold_mesh.durable.history.cursor import Cursor
+        from meshfold_mesh.durable.history.reader import HistoryReader
 
         scanner = await self._store.routes.value_scanner(route, timeout_s)
         return await HistoryReader(scanner, selection, Cursor()).run(take) or []
@@ -324,7 +324,7 @@ class Inspector:
         :param timeout_s: how long loading the values may make no progress
         :param offline: if this node shares the route and cannot reach the store, use its outboxes
         """
-        from meshfold_mesh.log.history.selection import Selection
+        from meshfold_mesh.durable.history.selection import Selection
 
         selection = Selection(key=key, device=device)
         return self._store.routes.follow_latest(route, selection, timeout_s, offline=offline)

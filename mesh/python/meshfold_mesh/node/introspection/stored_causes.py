@@ -14,14 +14,14 @@ from meshfold_core.errors import GrantDenied, MeshfoldError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
-from meshfold_mesh.log.lazy_log import LazyLog
+from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.lineage import Cause, LocatedRoute, unknown_event
 from meshfold_mesh.protocol.local_routes import LocalRoute
 from meshfold_mesh.protocol.value_preview import preview_event, preview_json
 
 if TYPE_CHECKING:
-    from meshfold_mesh.log.history.lookup import StoredEvent
+    from meshfold_mesh.durable.history.lookup import StoredEvent
 
 __all__ = ("ParentRange", "StoredCause", "StoredCauses")
 
@@ -93,7 +93,7 @@ class StoredCauses:
 
         :raises MeshfoldError, TimeoutError: if the store cannot be read
         """
-        from meshfold_mesh.log.history.newest import NewestEvents
+        from meshfold_mesh.durable.history.newest import NewestEvents
 
         with contextlib.suppress(GrantDenied):
             async with asyncio.timeout(VOTER_S):
@@ -201,7 +201,7 @@ class StoredCauses:
         return results
 
     async def _read(self, route: Route[Any], ids: list[str]) -> dict[str, StoredCause]:
-        from meshfold_mesh.log.history.lookup import EventLookup
+        from meshfold_mesh.durable.history.lookup import EventLookup
 
         unnamed: list[tuple[StoredCause, bytes, bytes, bool]] = []
         lookup = EventLookup(self._store.routes.scanner(route, BATCH_S), ids)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.registry import ConsumerRegistry
     from meshfold_mesh.consumers.runner import TaskRunner
     from meshfold_mesh.consumers.task_client import TaskClient
-    from meshfold_mesh.log.lazy_log import LazyLog
+    from meshfold_mesh.durable.lazy_log import LazyLog
 
 __all__ = ("ConsumerRuntime",)
 

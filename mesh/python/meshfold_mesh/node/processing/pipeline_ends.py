@@ -102,7 +102,7 @@ class NodePipelineEnds(NamedTuple):
                 fix="end the pipeline with .into(route), and stream that route",
                 item=pipeline.outputs[0].text,
             )
-        from meshfold_mesh.log.options import ReadOptions
+        from meshfold_mesh.durable.options import ReadOptions
 
         options = ReadOptions("at_least_once", start)
         graph = Graph(name=self.graph.name)

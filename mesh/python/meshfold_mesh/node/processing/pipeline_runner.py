@@ -23,8 +23,8 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.live import Bridge, OutgoingBridge
-from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.devices.pipeline_outputs import require_own_devices
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold_mesh.consumers.task_consumer import TaskConsumer
-    from meshfold_mesh.log.options import ReadOptions
-    from meshfold_mesh.log.subscriptions.graph_reader import GraphReader
+    from meshfold_mesh.durable.options import ReadOptions
+    from meshfold_mesh.durable.subscriptions.graph_reader import GraphReader
     from meshfold_mesh.node.declaration_check import DeclarationCheck
 
 __all__ = ("PipelineRunner", "is_private", "withhold_retained")

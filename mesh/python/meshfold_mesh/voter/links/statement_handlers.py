@@ -11,7 +11,7 @@ from collections.abc import Callable
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.log.entry import EntryHeader, is_statement
+from meshfold_mesh.durable.entry import EntryHeader, is_statement
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.protocol.limits import SITE_STATEMENTS

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError
-from meshfold_mesh.log.entry import STOP_LEVEL
+from meshfold_mesh.durable.entry import STOP_LEVEL
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust

@@ -14,7 +14,7 @@ from typing import Final
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError, NotLeader, StoreUnavailable
 from meshfold_core.model.problems import Problems
-from meshfold_mesh.log.client.jetstream import NO_PLACEMENT
+from meshfold_mesh.durable.client.jetstream import NO_PLACEMENT
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog

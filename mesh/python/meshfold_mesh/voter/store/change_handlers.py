@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from meshfold_mesh.log.reading.home_position import HomePosition
+from meshfold_mesh.durable.reading.home_position import HomePosition
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.store_changes import CHANGES_MAX, DURABLE_CHANGES, ChangesQuery, StoreChanges

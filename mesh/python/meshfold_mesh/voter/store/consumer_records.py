@@ -23,7 +23,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.options import PARTITIONS_MAX
 from meshfold_mesh.consumers.partitions.assignment import task_names
-from meshfold_mesh.log.entry import ProducerId
+from meshfold_mesh.durable.entry import ProducerId
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.consumer_names import (

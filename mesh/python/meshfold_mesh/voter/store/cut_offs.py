@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from meshfold_mesh.log.entry import EntryLabel
+from meshfold_mesh.durable.entry import EntryLabel
 from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog

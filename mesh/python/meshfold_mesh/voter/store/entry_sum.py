@@ -9,8 +9,8 @@ is not certain, such as the first one of a span, a run or a schema, does not joi
 from __future__ import annotations
 
 from meshfold_core.model.address import Address
-from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import REFILL_HEADER, EntryLabel, EntryRows
+from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.entry import REFILL_HEADER, EntryLabel, EntryRows
 from meshfold_mesh.protocol.store import Retention
 from meshfold_mesh.voter.store.usage import RouteUsage
 

@@ -17,8 +17,8 @@ from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.ports.invariants import register_invariants
-from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import LABEL_HEADER, VOTER_SCHEMA_TAG, EntryLabel, ticket_for
+from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.entry import LABEL_HEADER, VOTER_SCHEMA_TAG, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode

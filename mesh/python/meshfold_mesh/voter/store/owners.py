@@ -11,8 +11,8 @@ from typing import Final
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.log.client.writers import record_writer
-from meshfold_mesh.log.entry import EntryLabel
+from meshfold_mesh.durable.client.writers import record_writer
+from meshfold_mesh.durable.entry import EntryLabel
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog

@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from meshfold_mesh.log.entry import EntryRows
-from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
+from meshfold_mesh.durable.entry import EntryRows
+from meshfold_mesh.durable.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.stored_rows import RowRange
 

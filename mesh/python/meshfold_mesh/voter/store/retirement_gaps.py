@@ -12,7 +12,7 @@ from typing import Final, Literal, NamedTuple
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, STOP_SEQ, TASK_STOP_SEQ, unpack
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, STOP_SEQ, TASK_STOP_SEQ, unpack
 from meshfold_mesh.protocol.members import ROUTES_LISTED_MAX, RetirementGaps
 from meshfold_mesh.protocol.retirements import complete_until_ns
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes

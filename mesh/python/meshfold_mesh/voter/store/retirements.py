@@ -15,7 +15,7 @@ from collections.abc import Container
 from typing import Final
 
 from meshfold_core.model.address import Address
-from meshfold_mesh.log.entry import RETIREMENT_SEQ
+from meshfold_mesh.durable.entry import RETIREMENT_SEQ
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.producer_groups import GROUPS_MAX, group_id

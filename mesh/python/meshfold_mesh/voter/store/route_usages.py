@@ -16,7 +16,7 @@ from typing import Final
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
-from meshfold_mesh.log.entry import events_in, unpack
+from meshfold_mesh.durable.entry import events_in, unpack
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST

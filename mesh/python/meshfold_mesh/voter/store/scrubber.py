@@ -15,7 +15,7 @@ from typing import Final
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import MeshfoldError, StoreDamaged
 from meshfold_core.model.problems import Problems
-from meshfold_mesh.log.client.entry_reader import EntryReader
+from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset

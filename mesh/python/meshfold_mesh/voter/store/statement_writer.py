@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from meshfold_core.record_codec import FIRST_LEVEL
-from meshfold_mesh.log.entry import STATEMENT_SEQ
+from meshfold_mesh.durable.entry import STATEMENT_SEQ
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.route_statements import ROUTE_STATEMENT, RouteStatement

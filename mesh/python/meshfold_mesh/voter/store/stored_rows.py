@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from meshfold_mesh.log.entry import EntryRows
-from meshfold_mesh.log.ranges import SeqRange, coalesce, overlaps, union
+from meshfold_mesh.durable.entry import EntryRows
+from meshfold_mesh.durable.ranges import SeqRange, coalesce, overlaps, union
 from meshfold_mesh.protocol.stored_rows import RowRange
 
 __all__ = ("StoredRows",)

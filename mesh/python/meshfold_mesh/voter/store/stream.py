@@ -22,8 +22,8 @@ import msgspec
 
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import StoreUnavailable, TransportTimeout
-from meshfold_mesh.log.client.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES, WINDOWED_HEARTBEAT_S
-from meshfold_mesh.log.client.jetstream import (
+from meshfold_mesh.durable.client.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES, WINDOWED_HEARTBEAT_S
+from meshfold_mesh.durable.client.jetstream import (
     NO_CONSUMER,
     NO_MESSAGE,
     NO_STREAM,

@@ -17,7 +17,7 @@ from msgspec import structs
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError, NotLeader, StoreDamaged, StoreUnavailable
 from meshfold_core.logs import get_logger
-from meshfold_mesh.log.client.entry_reader import EntryReader
+from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode

@@ -14,7 +14,7 @@ from msgspec import structs
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import MeshfoldError, NotLeader
-from meshfold_mesh.log.client.jetstream import JetStream
+from meshfold_mesh.durable.client.jetstream import JetStream
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.sealing import Sealing

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple, get_args
 
 import msgspec
 
-from meshfold_mesh.log.entry import ANY_SCHEMA, EntryRows
-from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
+from meshfold_mesh.durable.entry import ANY_SCHEMA, EntryRows
+from meshfold_mesh.durable.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.store import ExpiredWriter, IndexPart, Retention, StreamOffset
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows

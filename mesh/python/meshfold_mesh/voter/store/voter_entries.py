@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshfold_core.model.address import Address
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, VOTER_SCHEMA_TAG, EntryHeader, pack
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, VOTER_SCHEMA_TAG, EntryHeader, pack
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust

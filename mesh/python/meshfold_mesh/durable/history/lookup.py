@@ -1,0 +1,127 @@
+"""`EventLookup`: finds stored events of one route by their ids."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
+
+from meshfold_core.model.event import Event
+from meshfold_core.model.ids import parse_event_id
+from meshfold_core.model.route import Route
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable.history.index import Block
+from meshfold_mesh.durable.history.scanner import Scanner
+from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.protocol.lineage import Missing
+from meshfold_security import Header
+
+__all__ = ("EventLookup", "StoredEvent")
+
+
+class StoredEvent(NamedTuple):
+    """An event that a lookup has found."""
+
+    event: Event[Any]
+    #: the tag of the node that stored it
+    writer: bytes
+    #: False if this node may only read its metadata, or if the value does not match the schema
+    has_value: bool
+    #: whether the writer has copied it from another producer into a snapshot, so that nothing proves its id
+    is_copy: bool = False
+
+
+class EventLookup:
+    """One lookup.
+
+    :param ids: valid ids of events of the scanner's route
+    """
+
+    def __init__(self, scanner: Scanner, ids: Collection[str]) -> None:
+        self._scanner = scanner
+        #: the ids that have not been found, by producer + incarnation and by sequence number
+        self._wanted: dict[bytes, dict[int, str]] = {}
+        for event_id in ids:
+            producer, incarnation, _, seq = parse_event_id(event_id)
+            self._wanted.setdefault(producer + incarnation, {})[seq] = event_id
+        #: the lowest sequence number of each wanted run that is known to be stored
+        self._first_seq: dict[bytes, int] = {}
+        self._lacks_key = False
+        self._has_expired = False
+        scanner.on_unreadable = self._record_unreadable
+
+    async def run(self, take: Callable[[StoredEvent], object]) -> dict[str, Missing]:
+        """Pass each event that is found to a function, and return why the others are missing.
+
+        :raises GrantDenied, TransportTimeout, NoQuorum: as for `Node.history`
+        """
+        await self._scanner.run(lambda: self._run(take))
+        return {
+            event_id: self._reason(run, seq)
+            for run, ids in self._wanted.items()
+            for seq, event_id in ids.items()
+        }
+
+    def has_run_of(self, event_id: str) -> bool:
+        """Return whether `run` has seen an event of the same producer and incarnation."""
+        return b"".join(parse_event_id(event_id)[:2]) in self._first_seq
+
+    async def _run(self, take: Callable[[StoredEvent], object]) -> None:
+        scanner = self._scanner
+        if (index := await scanner.index()) is None:
+            return
+        state = index.states[scanner.route.address]
+        if state.delivery == "latest":
+            for value in await scanner.latest_values(scanner.route, state):
+                self._add(value, take, is_copy=value.producer != value.sender)
+            return
+        self._has_expired = state.has_expired_events
+        await index.load(scanner.on_progress)
+        blocks = [block for block in index.blocks if self._has_wanted(block)]
+        for plan in (index.plan(blocks, unindexed=False), index.plan([])):
+            async with scanner.read(index, plan, ReaderOffset()) as batches:
+                async for batch in batches:
+                    self._add(batch, take)
+                    if not any(self._wanted.values()):
+                        return
+        for block in index.blocks:
+            for events in block.summary.events if block.summary.first_seq > state.expired_seq else ():
+                self._record_stored(events.producer(block.writer) + events.incarnation, events.first_seq)
+
+    def _has_wanted(self, block: Block) -> bool:
+        return any(
+            events.first_seq <= seq <= events.last_seq
+            for events in block.summary.events
+            for seq in self._wanted.get(events.producer(block.writer) + events.incarnation, ())
+        )
+
+    def _add(self, batch: Batch, take: Callable[[StoredEvent], object], *, is_copy: bool = False) -> None:
+        run = batch.producer + batch.incarnation
+        if not (is_copy and batch.route.addr.site):
+            self._record_stored(run, batch.first_seq)
+        wanted = self._wanted.get(run, {})
+        indices = sorted(seq - batch.first_seq for seq in wanted if batch.first_seq <= seq <= batch.last_seq)
+        with self._scanner.rejecting_malformed(batch):
+            for has_value, events in zip(
+                (True, False), self._scanner.decode(batch, indices, superseded=True), strict=True
+            ):
+                for event in events:
+                    # A snapshot of another site can have the event under another id.
+                    if wanted.get(event.seq) == event.id:
+                        del wanted[event.seq]
+                        take(StoredEvent(event, batch.sender, has_value, is_copy))
+
+    def _record_stored(self, run: bytes, seq: int) -> None:
+        if run in self._wanted:
+            self._first_seq[run] = min(seq, self._first_seq.get(run, seq))
+
+    def _record_unreadable(self, route: Route[Any], header: Header) -> None:
+        # The producer of a consumer's output is encrypted, so only the numbers can be compared.
+        numbers = range(header.first_seq, header.first_seq + header.n_events)
+        self._lacks_key |= any(seq in numbers for ids in self._wanted.values() for seq in ids)
+
+    def _reason(self, run: bytes, seq: int) -> Missing:
+        if self._first_seq.get(run, seq + 1) <= seq:
+            return "not_stored"
+        if self._lacks_key or self._scanner.since_ns:
+            return "no_key"
+        return "expired" if self._has_expired else "not_stored"

@@ -1,0 +1,191 @@
+"""`Scanner`: reads the index and the batches of a route, for any kind of query."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
+from typing import Any, TypeVar
+
+from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch, StoreDamaged, TransportTimeout
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake
+from meshfold_mesh.durable.client.entry_reader import RETRY_S, StreamMessage
+from meshfold_mesh.durable.durable_log import DurableLog
+from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
+from meshfold_mesh.durable.history.selection import Selection
+from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.writing.snapshots import load_values
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.protocol.supersessions import NEVER
+from meshfold_native import filter_batch
+from meshfold_security import Header
+
+__all__ = ("Scanner",)
+
+T = TypeVar("T")
+
+
+class Scanner:
+    """Reads one route for one query. Its events do not enter the graph.
+
+    :param timeout_s: how long the query may make no progress; None for no limit
+    """
+
+    def __init__(
+        self, log: DurableLog, refusals: Refusals, route: Route[Any], timeout_s: float | None
+    ) -> None:
+        self.log = log
+        self.refusals = refusals
+        self.route = route
+        self._intake = Intake(route, refusals)
+        self._timeout_s = timeout_s
+        self._timeout = asyncio.Timeout(None)
+        #: if not, it needs only the keys for metadata
+        self.reads_payloads = True
+        #: why events could not be used
+        self.refusal: MeshfoldError | None = None
+        #: the time of storing from which this node may read the route
+        self.since_ns = 0
+        #: called for each frame whose key this node does not get
+        self.on_unreadable: Callable[[Route[Any], Header], object] = lambda *_: None
+        #: called for each frame that is rejected, with the number of its entry and its unverified header
+        self.on_rejected: Callable[[Route[Any], int, Header | None], object] = lambda *_: None
+        #: if set, it is called for each progress report with gaps
+        self.on_gaps: Callable[[Batch], object] | None = None
+
+    async def run(self, query: Callable[[], Awaitable[T]]) -> T:
+        """Run a query, which may call the other methods. It is run again if the broker loses data meanwhile.
+
+        :raises TransportTimeout: if it makes no progress
+        """
+        try:
+            async with asyncio.timeout(self._timeout_s) as self._timeout:
+                while True:
+                    with contextlib.suppress(StoreDamaged):
+                        return await query()
+                    await asyncio.sleep(RETRY_S)
+        except TimeoutError:
+            if not self._timeout.expired():
+                raise
+            raise TransportTimeout(
+                f"the store has sent no events of {self.route.text} for {self._timeout_s:g} s",
+                fix="`meshfold status` shows whether the broker and the voters are running",
+                timeout_s=self._timeout_s,
+            ) from None
+
+    def on_progress(self) -> None:
+        """Restart the timeout."""
+        if self._timeout_s is not None and not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time() + self._timeout_s)
+
+    async def index(self, device: str | None = None) -> RouteIndex | None:
+        """Return the index, without its summaries. None if the route is not stored.
+
+        :param device: if it names one match of a route with placeholders, only that match is read
+        """
+        route = self.route
+        states = await self.log.layouts(route)
+        if device is not None and route.placeholders:
+            for address in map(Address.parse, states):
+                if f"{device}/".startswith(f"{route.addr.device_of(address)}/"):
+                    return RouteIndex(self.log, route.at(address), {address.text: states[address.text]})
+        return RouteIndex(self.log, route, states) if states else None
+
+    async def blocks(self, index: RouteIndex, selection: Selection) -> list[Block]:
+        """Return the blocks that may have selected events. Without conditions, no summary is loaded."""
+        selection = selection.stored(self.route)
+        if selection == Selection():
+            return list(index.blocks)
+        await index.load(self.on_progress)
+        blocks = [block for block in index.blocks if selection.may_match(block.summary)]
+        if selection.key is not None or selection.device is not None:
+            await index.load_keys(blocks, self.on_progress)
+        return [block for block in blocks if selection.may_match(block.summary)]
+
+    def read(
+        self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset
+    ) -> contextlib.aclosing[AsyncGenerator[Batch]]:
+        """Return the batches of a plan that `offset` does not have. It advances as they are read."""
+        return contextlib.aclosing(self._read(index, plan, offset))
+
+    async def _read(self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
+        def accepts(entry: StreamMessage) -> bool:
+            self.on_progress()
+            return not plan.skipped or plan.accepts(entry)
+
+        entries = self.log.ranges(index.route, plan.ranges, index.generation)
+        entries.accepts = accepts
+        batches = self.log.batches(entries, [index.route], offset)
+        batches.reads_payloads = self.reads_payloads
+        batches.reads_gaps = self.on_gaps is not None
+        batches.deduplicator.on_unreadable = self._record_unreadable
+        batches.deduplicator.on_rejected = self.on_rejected
+        try:
+            while not batches.caught_up:
+                batch = await batches.poll(join=False)
+                self.since_ns = entries.following.since_ns
+                if batch is not None and batch.is_progress and self.on_gaps is not None:
+                    with self.rejecting_malformed(batch):
+                        self.on_gaps(batch)
+                elif batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
+                    yield batch
+        finally:
+            await batches.close()
+
+    async def latest_values(self, route: Route[Any], state: RouteState) -> Iterable[Batch]:
+        """Return the values of a route with `latest=True`, from its last snapshot and the later events."""
+        async with self.log.follow([route]) as reader:
+            reader.entries.skip_to(state.compacted)
+            await reader.entries.open()
+            tables = await load_values(self.refusals, self.log, reader, None, self.on_progress)
+        self.on_progress()
+        return (value.batch() for value in tables[route.address])
+
+    def _record_unreadable(self, route: Route[Any], header: Header) -> None:
+        self.refusal = self.log.opener.earlier_keys.refusal(route, header)
+        self.on_unreadable(route, header)
+
+    @contextlib.contextmanager
+    def rejecting_malformed(self, batch: Batch) -> Generator[None]:
+        """Count a `DecodeError` as a rejection."""
+        try:
+            yield
+        except DecodeError:
+            self.refusals.reject("batch", batch.route.text)
+            self.on_rejected(batch.route, batch.seq, None)
+
+    def decode(
+        self, batch: Batch, indices: Sequence[int], *, superseded: bool = False
+    ) -> tuple[list[Event[Any]], list[Event[Any]]]:
+        """Return the new events at some ascending indices: those with a usable value, and the others.
+
+        :param superseded: whether to include the results that a rewind has superseded
+        :raises DecodeError: if the batch is malformed
+        """
+        new = [index for index in indices if index >= batch.seen] if batch.seen else indices
+        if not superseded and (since_ns := self.log.supersessions.superseded_ns(batch)) < NEVER:
+            new = sorted(set(new).intersection(filter_batch(batch.meta, None, since_ns, None)))
+        if not new:
+            return [], []
+        try:
+            events, invalid = self._intake.select(batch, new)
+        except SchemaMismatch as error:
+            self.refusal = error
+            events, invalid = self._intake.incompatible_events(batch, error)
+            numbers = {batch.first_seq + index for index in new}
+            events = [event for event in events if event.seq in numbers]
+        usable: list[Event[Any]] = []
+        unusable: list[Event[Any]] = []
+        for event in events:
+            is_valid = event.seq not in invalid and (event.payload_size or event.payload is not None)
+            (usable if is_valid or event.payload_reference is not None else unusable).append(event)
+        if unusable and self.refusal is None:
+            reason = invalid.get(unusable[0].seq, "an event has no payload")
+            self.refusal = DecodeError(reason, reason="decode", schema=self.route.schema.name)
+        return usable, unusable

@@ -1,0 +1,131 @@
+"""`StoredEvents`: identifies the events that some producers have stored on a route. It reads no values."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.model.keys import FullKey
+from meshfold_core.model.route import Route
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake
+from meshfold_mesh.durable.entry import OFFSET_BYTES
+from meshfold_mesh.durable.history.scanner import Scanner
+from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_security import Header
+
+__all__ = ("AHEAD_NS", "StoredEvents", "digest_of")
+
+#: The events that are identified. Each takes 16 to 32 bytes of memory.
+EVENTS_MAX: Final = 2_000_000
+#: How much later than its storage the time of an event may be.
+AHEAD_NS: Final = 60 * 10**9
+
+
+def digest_of(*parts: object) -> bytes:
+    """Return the digest of some strings and numbers."""
+    return hashlib.blake2s(ascii(parts).encode(), digest_size=OFFSET_BYTES).digest()
+
+
+class StoredEvents:
+    """Provisional and superseded results do not count.
+
+    :param producers: by the tag of a signer: its producer, and the range of the times of its frames in ns
+    """
+
+    def __init__(self, producers: Mapping[bytes, tuple[bytes, range]]) -> None:
+        self._producers = producers
+        #: the digests, concatenated by their first two bytes
+        self._digests = defaultdict[bytes, bytearray](bytearray)
+        #: the number of events
+        self.count = 0
+        #: the latest event time, or -1
+        self.newest_ns = -1
+        #: Events up to this time may have been stored, and cannot be identified any more.
+        self.unknown_until_ns = -1
+
+    def has_offset(self, digest: bytes) -> bool:
+        """Return whether an event has this entry in `EntryHeader.offsets`."""
+        return digest in self._digests.get(digest[:2], b"")
+
+    def has_result(self, key: FullKey, result_id: object) -> bool:
+        """Return whether a final result has this id."""
+        return self.has_offset(digest_of("result", key, result_id))
+
+    def has_time(self, key: FullKey, time_ns: int) -> bool:
+        """Return whether an event has this key and time."""
+        return self.has_offset(digest_of("time", key, time_ns))
+
+    def may_have(self, key: FullKey, time_ns: int) -> bool:
+        """Return whether an event with this key and time may have been stored."""
+        return time_ns <= self.unknown_until_ns or self.has_time(key, time_ns)
+
+    def may_have_renamed(self, key: FullKey, time_ns: int) -> bool:
+        """Return whether no result has this key, and one with another key has this time."""
+        return not self.has_offset(digest_of("key", key)) and self.has_offset(digest_of("any key", time_ns))
+
+    async def load(self, scanner: Scanner) -> None:
+        """Read the route. It raises the errors of `Node.history`."""
+        scanner.reads_payloads = False
+        scanner.on_unreadable = self._add_unreadable
+        await scanner.run(partial(self._scan, scanner))
+
+    async def _scan(self, scanner: Scanner) -> None:
+        if (index := await scanner.index()) is None:
+            return
+        state = index.states[scanner.route.address]
+        for _, times in self._producers.values():
+            if state.is_incomplete:
+                self._add_unknown(times.stop)
+            elif state.expired_ns > times.start:
+                self._add_unknown(min(state.expired_ns + AHEAD_NS, times.stop))
+        await index.load(scanner.on_progress)
+        blocks = [
+            block
+            for block in index.blocks
+            if (own := self._producers.get(block.writer)) and _ns_of(block.summary.max_hlc) >= own[1].start
+        ]
+        intake = Intake(scanner.route, scanner.refusals)
+        async with scanner.read(index, index.plan(blocks), ReaderOffset()) as batches:
+            async for batch in batches:
+                producer, times = self._producers.get(batch.sender, (b"", range(0)))
+                if producer == batch.producer and _ns_of(batch.hlc) in times:
+                    with scanner.rejecting_malformed(batch):
+                        self._add(batch, intake, scanner.log.supersessions.superseded_ns(batch))
+
+    def _add_unknown(self, until_ns: int) -> None:
+        self.unknown_until_ns = max(self.unknown_until_ns, until_ns)
+        self.newest_ns = max(self.newest_ns, until_ns)
+
+    def _add_unreadable(self, route: Route[Any], header: Header) -> None:
+        if (own := self._producers.get(header.sender_tag)) and _ns_of(header.hlc) in own[1]:
+            self._add_unknown(_ns_of(header.hlc) + AHEAD_NS)
+
+    def _add(self, batch: Batch, intake: Intake, superseded_ns: int) -> None:
+        for event in intake.stored_events(batch):
+            if event.provisional or event.time >= superseded_ns:
+                continue
+            # A stolen node can choose any time.
+            time_ns = min(event.time, batch.stored_ns + AHEAD_NS)
+            self.newest_ns = max(self.newest_ns, time_ns)
+            self.count += 1
+            if self.count > EVENTS_MAX:
+                self._add_unknown(time_ns)
+                continue
+            at = (event.seq - batch.first_seq) * OFFSET_BYTES
+            identity = batch.offsets[at : at + OFFSET_BYTES]
+            if event.result_id is not None:
+                identity = digest_of("result", event.full_key, event.result_id)
+            digests = [identity, digest_of("time", event.full_key, event.time)]
+            if batch.producer != batch.sender:
+                digests += digest_of("key", event.full_key), digest_of("any key", event.time)
+            for digest in digests:
+                if not self.has_offset(digest):
+                    self._digests[digest[:2]] += digest
+
+
+def _ns_of(hlc: int) -> int:
+    return (hlc >> 16) * 10**6

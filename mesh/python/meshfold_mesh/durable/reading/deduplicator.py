@@ -1,0 +1,320 @@
+"""Turns decrypted frames into batches, drops duplicates, and advances an offset past them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.registry import FrameKind
+from meshfold_core.model.route import Route
+from meshfold_core.ports.invariants import register_invariants
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.entry import (
+    PROGRESS_SCHEMA,
+    SNAPSHOT_SCHEMA,
+    EntryHeader,
+    is_announcement,
+    is_replaceable,
+    is_retirement,
+    is_statement,
+    is_stop,
+)
+from meshfold_mesh.durable.offset import TIMES, ReaderOffset, SequenceRanges
+from meshfold_mesh.durable.reading.gap_detector import GapDetector
+from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition
+from meshfold_mesh.durable.reading.last_events import report_of_statement
+from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_security import Header, Opened
+from meshfold_security.chunks import Chunk, Reassembler
+from meshfold_security.frame import Flags
+
+__all__ = ("Deduplicator", "chunk_of")
+
+#: Entries for which the offset stays before a batch whose chunks are incomplete.
+CHUNK_ENTRIES_MAX: Final = 65_536
+
+
+def chunk_of(route: Route[Any], opened: Opened) -> tuple[tuple[bytes, bytes, bytes, int], Chunk]:
+    """Return the arguments of `Reassembler.add` for a chunk."""
+    header = opened.header
+    # The metadata of a chunk ends with the name of its batch.
+    key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
+    return key, Chunk(opened.meta, opened.payload or b"", bool(header.flags & Flags.LAST))
+
+
+class Deduplicator:
+    """Tracks what one reader has received from the stream.
+
+    :param reject: counts a rejection by reason and route
+    :param lasting: whether the offset is saved, in which case it must not grow with the runs of a producer
+    """
+
+    def __init__(
+        self, offset: ReaderOffset, reject: Callable[[str, str], object], *, lasting: bool = True
+    ) -> None:
+        #: after the last batch that was returned
+        self.offset = offset
+        offset.track_changes()
+        self._reject = reject
+        self._lasting = lasting
+        #: the number of the last entry that was read
+        self.entry_seq = 0
+        self._furthest_ns = offset.furthest[0]
+        #: by source: the first number that an earlier run has left unfinished, and the last timestamp it read
+        self._unfinished = {
+            source: (seen.unfinished, seen.last_hlc)
+            for source, seen in offset.sources.items()
+            if seen.unfinished
+        }
+        #: by route tag + producer: the timestamp of the last progress report of this node that was read in
+        #: this run, from an outbox and from the broker
+        self._outbox_reports: dict[bytes, int] = {}
+        self._broker_reports: dict[bytes, int] = {}
+        #: the tag of this node, if its outboxes are read
+        self.own_tag = b""
+        self.gaps = GapDetector(offset, lasting=lasting)
+        #: Returns whether the store has lost events of a route. The time that evicted runs cover could
+        #: include those of a producer that states no position, so none are evicted then.
+        self.awaits_refill: Callable[[Route[Any]], bool] = lambda _: False
+        #: If frames can be held back: returns where a reader has to continue to get them.
+        self.held_after: Callable[[], StreamOffset | None] | None = None
+        #: the last entry that was read, and the last one after which no chunks were missing
+        self.finished = self.resumable = offset.stream_offset
+        self._chunks = Reassembler()
+        self._entries_since_chunk = 0
+        #: events that were skipped because the reader had them, and because it gets no key for them
+        self.duplicates = 0
+        self.unreadable = 0
+        #: called with the header of each frame whose key has never existed
+        self.on_forged_key: Callable[[Header], object] | None = None
+        #: called for each frame of events whose key this node does not get
+        self.on_unreadable: Callable[[Route[Any], Header], object] | None = None
+        #: called for each rejected frame that may have had events, with its entry's number and its header
+        self.on_rejected: Callable[[Route[Any], int, Header | None], object] | None = None
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that the offset of the reader is valid."""
+        self.offset.check_invariants()
+
+    def finish(self, entry: StreamMessage) -> None:
+        """Advance the offset past an entry, unless a reader that resumes there would miss chunks."""
+        self.entry_seq = entry.seq
+        self._entries_since_chunk += 1
+        if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
+            self._chunks = Reassembler()
+        self.finished = entry.stream_offset
+        if self.held_after is not None:
+            ahead = self.offset.read_ahead
+            if entry.seq > ahead.seq or entry.time_ns > ahead.time_ns:
+                self.offset.read_ahead = self.finished
+        self.advance()
+
+    def advance(self) -> None:
+        """Move the offset as close to the last entry as the frames allow that are held back."""
+        if len(self._chunks):
+            return
+        offset = self.offset
+        offset.stream_offset = self.resumable = self.finished
+        if self.held_after is not None and (held := self.held_after()) is not None:
+            offset.stream_offset = min(held, self.finished, key=HomePosition.of)
+        if offset.route_offsets and offset.stream_offset.time_ns > self._furthest_ns:
+            offset.route_offsets = {}
+
+    def has_numbers(self, route: Route[Any], header: Header) -> bool:
+        """Return whether the reader has the events of a frame that has no producer id."""
+        if header.schema_id == PROGRESS_SCHEMA:
+            return False
+        source = route.addr.tag + header.sender_tag + header.incarnation
+        last = header.first_seq + header.n_events - 1
+        if header.schema_id != SNAPSHOT_SCHEMA and self.offset.has(
+            source, header.first_seq, last, header.hlc
+        ):
+            return True
+        return self.offset.is_of_earlier_run(source, header.hlc)
+
+    def has(self, route: Route[Any], header: Header) -> bool:
+        """Return whether the reader has the events of a frame, according to its header."""
+        if self.has_numbers(route, header):
+            return True
+        # This may be a consumer's output that was stored again. Its producer id is encrypted, so its
+        # timestamp has to identify it.
+        return self.offset.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc, header.hlc)
+
+    def add_unreadable(self, route: Route[Any], header: Header, *, is_forged: bool) -> None:
+        """Pass the events of a frame whose key this node does not get.
+
+        :param is_forged: whether the key has never existed
+        """
+        if header.schema_id not in (SNAPSHOT_SCHEMA, PROGRESS_SCHEMA):
+            source = route.addr.tag + header.sender_tag + header.incarnation
+            self.offset.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
+            self.gaps.skip(source[:16], "lost" if route.address in self.offset.first_keys else "before_start")
+            self.unreadable += header.n_events
+            self.offset.missed += header.n_events
+            if self.on_unreadable is not None:
+                self.on_unreadable(route, header)
+            if is_forged and self.on_forged_key is not None:
+                self.on_forged_key(header)
+
+    def previous(self, route: Route[Any], opened: Opened) -> tuple[SequenceRanges | None, bool]:
+        """Return what the reader has of the run of a frame, and whether the frame's position is ahead of it.
+
+        A chunk shows neither its producer id nor its position.
+        """
+        header = opened.header
+        envelope = EntryHeader() if header.kind is FrameKind.CHUNK else EntryHeader.unwrap(opened.meta)[0]
+        source = route.addr.tag + b"".join(envelope.ids(header))
+        is_ahead = self.gaps.is_ahead(source[:16], envelope.position, header.first_seq)
+        return self.offset.sources.get(source), is_ahead
+
+    def whole(self, route: Route[Any], opened: Opened) -> Opened | None:
+        """Return a frame that has a whole batch. For a chunk, return its batch if that is complete now."""
+        header = opened.header
+        if header.kind is not FrameKind.CHUNK:
+            return opened
+        self._entries_since_chunk = 0
+        try:
+            whole = self._chunks.add(*chunk_of(route, opened))
+        except FrameRejected as error:
+            # Usually it was stored twice. The other frames of its entry may still be new.
+            self._reject(error.reason, route.text)
+            return None
+        return None if whole is None else Opened(header, opened.sender, *whole)
+
+    def add(
+        self,
+        entry: StreamMessage,
+        route: Route[Any],
+        opened: Opened,
+        description: bytes,
+        *,
+        home: HomeEntry | None = None,
+    ) -> Batch | None:
+        """Add a batch to the offset, and return it unless it was there.
+
+        The caller has checked that its signer may use its producer group.
+
+        :param description: of its schema, if that is known without the frame
+        :param home: its entry at another site
+        """
+        header = opened.header
+        sender = opened.header.sender_tag
+        envelope, meta = EntryHeader.unwrap(opened.meta)
+        token, producer_id, inline, *_ = envelope
+        ids = envelope.ids(header)
+        first = header.first_seq
+        last = header.first_seq + header.n_events - 1
+        batch = Batch(
+            entry.seq,
+            route,
+            sender,
+            *ids,
+            first,
+            header.n_events,
+            header.schema_id,
+            meta,
+            opened.payload,
+            token,
+            hlc=header.hlc,
+            description=description or inline,
+            stored_ns=entry.time_ns,
+            offsets=envelope.offsets,
+            seed=producer_id.seed + producer_id.group if producer_id else b"",
+            is_refilled=entry.is_refilled or (home is not None and home.is_refilled),
+            home_ns=0 if home is None else min(home.position.time_ns, entry.time_ns),
+        )
+        if header.schema_id == SNAPSHOT_SCHEMA:
+            return replace(batch, hlc=0)
+        self.gaps.has_overtaken = home is not None and home.has_overtaken
+        writer = b"" if producer_id and producer_id.group else sender
+        if header.schema_id == PROGRESS_SCHEMA:
+            return self._add_report(batch, opened, envelope, writer)
+        if producer_id is not None:
+            times = self.offset.touch(route.addr.tag + TIMES + sender)
+            times.add(min(times.last or header.hlc, header.hlc), header.hlc)
+        source = route.addr.tag + b"".join(ids)
+        if self.offset.is_of_earlier_run(source, header.hlc):
+            self.duplicates += header.n_events
+            return None
+        # A future time from one member of a group must not cover the later runs of the others.
+        seen = self._touch(route, source, first, header.hlc, None if writer else entry.time_ns // 10**6)
+        known = seen.leading(first, last)
+        highest = 0 if seen.is_skipped else seen.last
+        # Events that came from an outbox have no entry.
+        previous_seq = seen.entry_seq or min(highest, 1)
+        self.duplicates += known
+        if known == header.n_events:
+            return None
+        unfinished, read_hlc = self._unfinished.get(source, (0, 0))
+        is_repeated = 0 < unfinished <= last and header.hlc <= read_hlc
+        batch = replace(
+            batch,
+            seen=known,
+            previous_seq=previous_seq,
+            late=last < highest,
+            was_missing=last < highest and not is_repeated,
+            may_repeat=self.offset.may_repeat(batch),
+        )
+        batch = self.gaps.check(batch, envelope.position, writer, opened.sender.name, is_repeated=is_repeated)
+        if self.offset.since_ns and not highest:
+            # A reader that began in the middle does not want the earlier events, even if they are stored
+            # again. It does want those that it has missed since.
+            unwanted = first - 1 - (batch.states[1].missing if batch.states else 0)
+            if unwanted > 0:
+                seen.add(1, unwanted)
+        seen.add(first, last)
+        seen.entry_seq = entry.seq
+        seen.is_skipped = False
+        return batch
+
+    def _add_report(self, batch: Batch, opened: Opened, envelope: EntryHeader, writer: bytes) -> Batch | None:
+        header = opened.header
+        report = replace(batch, first_seq=1)
+        may_repeat = batch.route.addr.tag in self.offset.route_offsets or (
+            self.held_after is not None and batch.sender != self.own_tag
+        )
+        if may_repeat and self.offset.has_passed(report):
+            return None
+        if is_retirement(header):
+            return self.gaps.retirement(report, batch.meta)
+        if is_statement(header):
+            # A reader at the route's own site asks the voters instead.
+            is_needed = self.gaps.reads_progress and batch.route.addr.site is not None
+            return report_of_statement(self.offset, report) if is_needed else None
+        if batch.sender == self.own_tag and (is_announcement(header) or self._is_copy(report)):
+            return None
+        if batch.sender == self.own_tag and is_replaceable(header):
+            report = self.gaps.with_own_retirements(report)
+        report = self.gaps.with_replay(report, opened.sender.name, envelope.producer_id)
+        return self.gaps.check(report, envelope.position, writer, opened.sender.name, is_stop=is_stop(header))
+
+    def _is_copy(self, report: Batch) -> bool:
+        """Record a progress report of this node. Return whether it has already come on the other path."""
+        name = report.route.addr.tag + report.producer
+        if report.seq:
+            self._broker_reports[name] = report.hlc
+            return report.hlc <= self._outbox_reports.get(name, -1)
+        self._outbox_reports[name] = self.offset.reports[name] = report.hlc
+        return self.has_report_from_broker(name, report.hlc)
+
+    def has_report_from_broker(self, name: bytes, hlc: int) -> bool:
+        """Return whether the broker has delivered a report of this node, by route tag + producer and time."""
+        return hlc <= self._broker_reports.get(name, -1)
+
+    def _touch(
+        self, route: Route[Any], source: bytes, first: int, hlc: int, until_ms: int | None
+    ) -> SequenceRanges:
+        is_new = source not in self.offset.sources
+        seen = self.offset.touch(source)
+        if seen.snapshot_ms:
+            seen.correct_snapshot(first, hlc)
+        seen.first_hlc = min(seen.first_hlc or hlc, hlc)
+        seen.last_hlc = max(seen.last_hlc, hlc)
+        if is_new and self._lasting and not self.awaits_refill(route):
+            self.offset.compact_earlier_runs(source, until_ms)
+        return seen

@@ -1,0 +1,215 @@
+"""`StoredFrames`: the frames of the entries of some routes, in the order of the stream.
+
+Nothing in them is verified.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from itertools import chain
+from typing import Any, Final, NamedTuple, TypeVar
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.durable.client.entry_reader import EntryReader, Lag, StreamMessage
+from meshfold_mesh.durable.entry import events_in, is_progress, unpack
+from meshfold_mesh.durable.reading.deduplicator import Deduplicator
+from meshfold_mesh.durable.reading.home_position import HomeEntry
+from meshfold_security import Header
+from meshfold_security.voucher import Voucher
+
+__all__ = ("TURN_FRAMES", "Crossing", "StoredFrame", "StoredFrames")
+
+T = TypeVar("T")
+
+#: Frames and bytes after which other tasks get a turn.
+TURN_FRAMES: Final = 16
+TURN_BYTES: Final = 256 * 1024
+#: The rejections of a writer that has been replaced by another. Its events do not belong to the route.
+_EXCLUDED_WRITER: Final = ("fence", "incarnation")
+
+
+class Crossing(NamedTuple):
+    """What came with an original frame of another site."""
+
+    voucher: Voucher
+    #: whether the frame has its payload
+    payloads: bool
+    #: see `MirroredBatch`
+    after_gap: bool
+    home: HomeEntry
+
+    @property
+    def has_overtaken(self) -> bool:
+        """See `MirroredBatch`."""
+        return self.home.has_overtaken
+
+
+class StoredFrame(NamedTuple):
+    """An encrypted frame, with its entry and its route."""
+
+    entry: StreamMessage
+    route: Route[Any]
+    data: bytes
+    #: None for a frame of this site
+    crossing: Crossing | None = None
+
+
+class StoredFrames:
+    """Yields the frames in order. One task at a time may use it.
+
+    :param reject: counts a rejection by reason and route
+    :param on_read: called with the route, an entry and the number of its events, when that is taken or
+        rejected
+    """
+
+    def __init__(
+        self,
+        entries: EntryReader,
+        routes: Sequence[Route[Any]],
+        deduplicator: Deduplicator,
+        reject: Callable[[str, str], object],
+        on_read: Callable[[Route[Any], StreamMessage, int], object] | None = None,
+    ) -> None:
+        self.entries = entries
+        self._routes = RouteFinder(routes)
+        self._deduplicator = deduplicator
+        self._reject = reject
+        self._frames: deque[StoredFrame] = deque()
+        self._work = 0
+        self._on_read = on_read
+        #: Number of events in the current entry.
+        self._events = 0
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether nothing had been stored after the last frame when it was delivered."""
+        return self.entries.caught_up and not self._frames
+
+    def lag(self) -> Lag:
+        """Return the lag of the next frame."""
+        return self.entries.lag(sum(frame.crossing is None for frame in self._frames))
+
+    @property
+    def is_inside_entry(self) -> bool:
+        """Whether the next frame is in an entry that was already taken."""
+        return bool(self._frames)
+
+    def insert(self, frames: Sequence[StoredFrame]) -> None:
+        """Let frames follow the one that the function of `poll` has now, as a part of the same entry."""
+        present = self._frames.popleft()
+        self._frames.extendleft(reversed([present, *frames]))
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `poll` has something to work on without waiting."""
+        return bool(self._frames) or self.entries.is_ready
+
+    async def poll(self, take: Callable[[StoredFrame], Awaitable[T]], *, wait: bool = True) -> T | None:
+        """Call a function with the next frame, and return its result.
+
+        Return None if no frame has come for a while.
+
+        If the function raises `FrameRejected`, the rest of the entry is rejected. After any other error, or
+        if it is cancelled, the next call has the same frame.
+
+        :param wait: False takes only what has arrived
+        """
+        if self._work >= TURN_BYTES:
+            self._work = 0
+            await asyncio.sleep(0)
+        self._work += TURN_BYTES // TURN_FRAMES
+        if not (wait or self.is_ready):
+            return None
+        if not self._frames and (delivery := await self.entries.poll()) is not None:
+            self._unpack(delivery)
+        if not self._frames:
+            return None
+        frame = self._frames[0]
+        self._work += len(frame.data)
+        try:
+            result = await take(frame)
+        except FrameRejected as error:
+            self.reject(frame, error)
+            self._frames.clear()
+            self._was_read(frame)
+            return None
+        self._finish_frame()
+        return result
+
+    def reject(self, frame: StoredFrame, error: FrameRejected) -> None:
+        """Count a rejected frame, and report that its events may be missing."""
+        self._reject(error.reason, frame.route.text)
+        if self._deduplicator.on_rejected is not None and error.reason not in _EXCLUDED_WRITER:
+            header = None
+            with contextlib.suppress(FrameRejected):
+                header = Header.parse(frame.data)
+            self._deduplicator.on_rejected(frame.route, frame.entry.seq, header)
+
+    def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
+        """Return the next frames that have arrived, as long as they have events of the last one's route."""
+        following = self._frames[0].entry if self._frames else next(self.entries.upcoming(), None)
+        if following is None or following.subject != last.entry.subject:
+            return []
+        frames: list[StoredFrame] = []
+        for frame in chain(self._frames, self._upcoming(last)):
+            bytes_max -= len(frame.data)
+            if len(frames) == frames_max or bytes_max < 0 or is_progress(frame.data):
+                break
+            frames.append(frame)
+        return frames
+
+    def _upcoming(self, last: StoredFrame) -> Iterator[StoredFrame]:
+        with contextlib.suppress(FrameRejected):
+            for entry in self.entries.upcoming():
+                if entry.subject != last.entry.subject or entry.is_refilled != last.entry.is_refilled:
+                    return
+                for data in unpack(entry.data):
+                    yield StoredFrame(entry, last.route, data)
+
+    def pass_over(self, frames: int) -> None:
+        """Record that this many of the frames from `look_ahead` were read."""
+        self._work = TURN_BYTES
+        for _ in range(frames):
+            if not self._frames:
+                self._unpack(self.entries.take())
+            self._finish_frame()
+
+    def _finish_frame(self) -> None:
+        frame = self._frames.popleft()
+        if not self._frames:
+            self._was_read(frame)
+            self._deduplicator.finish(frame.entry)
+
+    def _was_read(self, frame: StoredFrame) -> None:
+        if self._on_read is not None:
+            self._on_read(frame.route, frame.entry, self._events)
+
+    def _unpack(self, entry: StreamMessage) -> None:
+        if (route := self._routes.get(entry.subject.split(".", 4)[-1])) is None:
+            self._reject("route", entry.subject)
+            return
+        try:
+            partitions = self._deduplicator.offset.partitions
+            partition = partitions.get(self._routes.given(route).address) if partitions else None
+            if partition is not None and not partition.has(route.addr):
+                self._deduplicator.finish(entry)
+                return
+            frames = unpack(entry.data)
+            for frame in frames:
+                self._frames.append(StoredFrame(entry, route, frame))
+            self._events = _count_events(frames)
+        except FrameRejected as error:
+            self.reject(StoredFrame(entry, route, b""), error)
+
+
+def _count_events(frames: list[bytes]) -> int:
+    """Count the events of frames. An invalid frame is ignored here, and rejected when it is read."""
+    try:
+        return events_in(frames)
+    except FrameRejected:
+        return 0

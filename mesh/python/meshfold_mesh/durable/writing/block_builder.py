@@ -1,0 +1,86 @@
+"""`BlockBuilder`: computes the summary of consecutive batches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, has_gaps
+from meshfold_mesh.durable.summary import BlockEvents, BlockSummary, key_hash
+from meshfold_native import batch_keys, batch_times, report_gaps, split_key
+from meshfold_security import Header
+
+__all__ = ("BlockBuilder",)
+
+#: A summary omits its keys if there are more.
+KEYS_MAX: Final = 16_384
+
+
+class BlockBuilder:
+    """Adds batches to a summary. The caller sets its range."""
+
+    def __init__(self, summary: BlockSummary) -> None:
+        self.summary = summary
+        self.keys: set[str | None] = set()
+        #: the newest event range of each producer id and incarnation
+        self._newest: dict[tuple[bytes | None, bytes, bytes], BlockEvents] = {}
+        #: the ids of the outages that have begun in the block and not ended, and the end of all other gaps
+        self._open_outages: set[int] = set()
+        self._gaps_until_ns = -(2**63)
+
+    def add(self, header: Header, section: bytes) -> None:
+        """Add a batch with its metadata section. Raises `DecodeError` if that is malformed."""
+        if has_gaps(header):
+            self._add_gaps(EntryHeader.unwrap(section)[1])
+        if header.schema_id in (PROGRESS_SCHEMA, SNAPSHOT_SCHEMA):
+            return
+        envelope, meta = EntryHeader.unwrap(section)
+        first_ns, last_ns, min_ns, max_ns = batch_times(meta)
+        summary = self.summary
+        summary.min_ns = min(summary.min_ns, min_ns)
+        summary.max_ns = max(summary.max_ns, max_ns)
+        summary.max_hlc = max(summary.max_hlc, header.hlc)
+        if len(self.keys) <= KEYS_MAX:
+            self.keys.update(batch_keys(meta)[0])
+        source = seed, incarnation, group = envelope.producer_id or (None, header.incarnation, b"")
+        last_seq = header.first_seq + header.n_events - 1
+        events = self._newest.get(source)
+        if events is None or not events.first_seq <= header.first_seq <= events.last_seq + 1:
+            self._newest[source] = BlockEvents(
+                seed, incarnation, header.first_seq, last_seq, first_ns, last_ns, group
+            )
+            summary.events.append(self._newest[source])
+        elif last_seq > events.last_seq:
+            events.last_seq = last_seq
+            events.last_ns = last_ns
+
+    def _add_gaps(self, report: bytes) -> None:
+        for gap in report_gaps(report):
+            since_ns = -(2**63) if gap.since_ns is None else gap.since_ns
+            # These may end or shorten an earlier gap, which affects all later times.
+            is_final = not gap.is_filled and gap.cause not in ("offline", "behind", "retired")
+            until_ns = gap.until_ns
+            if gap.cause == "not_measured" and until_ns is None:
+                self._open_outages.add(gap.id)
+                until_ns = since_ns
+            elif gap.cause == "not_measured":
+                is_final = gap.id in self._open_outages
+                self._open_outages.discard(gap.id)
+            until_ns = until_ns if is_final and until_ns is not None else 2**63 - 1
+            self._gaps_until_ns = max(self._gaps_until_ns, until_ns)
+            first_ns = min((self.summary.gaps_ns or (since_ns,))[0], since_ns)
+            self.summary.gaps_ns = first_ns, 2**63 - 1 if self._open_outages else self._gaps_until_ns
+
+    def with_keys(self) -> BlockSummary:
+        """Return the summary with the hashes of its keys, unless there are too many."""
+        if len(self.keys) > KEYS_MAX:
+            return self.summary
+        pairs = (pair for pair in map(split_key, self.keys) if pair[0] is not None)
+        parts = {part for pair in pairs for part in pair if part is not None}
+        return msgspec.structs.replace(self.summary, keys=_hashes(self.keys), parts=_hashes(parts))
+
+
+def _hashes(keys: Iterable[str | None]) -> bytes:
+    return b"".join(sorted(map(key_hash, keys)))

@@ -1,0 +1,288 @@
+"""Indexed queries return what a full scan does, and fetch little more than they return."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Iterable
+from typing import Any, TypeVar
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import meshfold as mf
+from mesh.tests.support.node_parts import parts_of
+from meshfold.core.errors import GrantDenied, WiringError
+from meshfold.mesh import Reply
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.durable import ranges
+from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.history import index
+from meshfold_mesh.durable.summary import BlockSummary, key_hash
+from meshfold_mesh.durable.writing import block_builder, indexer
+
+T = TypeVar("T")
+
+FLEET = mf.route("{plant}/machines/notes", bytes, retention="1h")
+NOTES = FLEET.of("plant")
+RULES = """
+[roles.writer]
+publishes = ["plant/>"]
+[roles.lab]
+reads = ["*/machines/notes"]
+[nodes]
+writer = ["plant", "standby"]
+lab = ["lab"]
+"""
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
+
+
+@pytest.fixture
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(index, "BLOCK_BYTES_MIN", 0)
+    monkeypatch.setattr(index, "RANGES_MAX", 4)
+    monkeypatch.setattr(indexer, "BLOCK_BYTES_MAX", 1000)
+    monkeypatch.setattr(indexer, "INLINE_KEYS_MAX", 2)
+    monkeypatch.setattr(block_builder, "KEYS_MAX", 5)
+
+
+async def store(node: mf.Node, time: int, keys: list[str], size_bytes: int = 1000) -> None:
+    bridge = node.bridge.share(NOTES)
+    values = [random.randbytes(size_bytes) for _ in keys]
+    node.bridge.graph.publish_many(NOTES, values, times=[time] * len(keys), keys=keys)
+    await bridge.reached("broker")
+
+
+async def fetched(mesh: SimulatedMesh, query: Awaitable[T]) -> tuple[T, int]:
+    before = mesh.network_bytes("lab")
+    result = await query
+    await mesh.advance(0.1)
+    return result, mesh.network_bytes("lab") - before
+
+
+def ids(events: Iterable[mf.Event[Any]]) -> list[str]:
+    return sorted(event.id for event in events)
+
+
+async def in_pages(node: mf.Node, route: mf.Route[bytes], limit: int, **conditions: Any) -> list[str]:
+    pages = [await node.history(route, limit=limit, **conditions)]
+    while pages[-1].cursor is not None:
+        assert len(pages[-1]) == limit
+        pages.append(await node.history(route, limit=limit, cursor=pages[-1].cursor, **conditions))
+    return ids(event for page in pages for event in page)
+
+
+_RANGES = st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)))
+
+
+@given(_RANGES, _RANGES, st.integers(1, 4))
+def test_ranges_behave_like_sets(
+    some: list[ranges.SeqRange], others: list[ranges.SeqRange], count: int
+) -> None:
+    def numbers(of: list[ranges.SeqRange]) -> set[int]:
+        return {number for first, last in of for number in range(first, last + 1)}
+
+    rest = ranges.difference(ranges.union(some), ranges.union(others))
+    assert numbers(rest) == numbers(some) - numbers(others)
+    assert numbers(rest) == {number for number in range(41) if ranges.overlaps(rest, number, number)}
+    assert numbers(ranges.coalesce(rest, count)) >= numbers(rest)
+    assert len(ranges.coalesce(rest, count)) == min(count, len(rest))
+
+
+async def test_a_query_fetches_a_small_part_of_a_long_route(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    plant, lab = await mesh.start("plant", "lab")
+    keys = [f"machine-{number}" for number in range(200)]
+    for time in (*range(80), 30):
+        await store(plant, time, keys + ["rare"] * (time == 9), 500)
+    await mesh.stop(plant)
+    past, range_bytes = await fetched(mesh, lab.history(NOTES, since=30, until=31))
+    assert (len(past), past.gaps) == (400, ())
+    rare, key_bytes = await fetched(mesh, lab.history(NOTES, key="rare"))
+    assert ([event.time for event in rare], rare.gaps) == ([9], ())
+    latest, latest_bytes = await fetched(mesh, lab.latest(NOTES))
+    assert {key: event.time for key, event in latest.items()} == dict.fromkeys(keys, 30) | {"rare": 9}
+    page, page_bytes = await fetched(mesh, lab.history(NOTES, limit=10))
+    assert max(range_bytes, key_bytes, latest_bytes, page_bytes) < 1_000_000
+    search = lab.diagnostics.inspector.newest_stored
+    newest, newest_bytes = await fetched(mesh, lab._reply(search(NOTES.addr, 601)))
+    assert list(newest.values()) == [76] + [77] * 200 + [78] * 200 + [79] * 200
+    assert newest_bytes < 1_500_000
+    for cursor in (page.cursor, "", "no cursor"):
+        with pytest.raises(WiringError, match="cursor"):
+            await lab.history(NOTES, key="rare", cursor=cursor)
+
+
+async def test_batches_in_chunks_are_indexed_and_paged(simulated_mesh: SimulatedMesh) -> None:
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    for time in range(4):
+        await store(plant, time, ["camera"], 1_200_000)
+    await simulated_mesh.advance(2)
+    past, size_bytes = await fetched(simulated_mesh, lab.history(NOTES, since=1, until=2))
+    assert (len(past), past.gaps, size_bytes < 2_400_000) == (1, (), True)
+    assert await in_pages(lab, NOTES, 1) == ids(await lab.history(NOTES))
+
+
+class RandomPlant:
+    """Two writers of one route, which suffer random faults. Each value starts with a global counter."""
+
+    def __init__(self, mesh: SimulatedMesh, dice: random.Random) -> None:
+        self.mesh = mesh
+        self.dice = dice
+        self.published = 0
+
+    async def publish(self, name: str) -> None:
+        dice = self.dice
+        node = self.mesh.node(name)
+        assert node is not None
+        node.bridge.share(NOTES)
+        start = dice.randrange(100)
+        keys = dice.sample([None, *"abcdefghijk"], dice.choice((1, 2, 4, 8)))
+        for _ in range(dice.randint(1, 8)):
+            for _ in range(dice.randint(1, 5)):
+                self.published += 1
+                value = self.published.to_bytes(4)
+                node.bridge.graph.publish(NOTES, value, time=start + dice.randrange(8), key=dice.choice(keys))
+            await self.mesh.advance(0.2)
+        await node.bridge.share(NOTES).reached("local")
+
+    async def step(self) -> None:
+        mesh = self.mesh
+        name = self.dice.choice(("plant", "standby"))
+        await self.publish(name)
+        match self.dice.randrange(16):
+            case 0 | 1:
+                with mesh.disconnect(name, direction=self.dice.choice(("both", "in"))):
+                    await self.publish(name)
+                    await self.publish("plant")
+            case 2:
+                await mesh.command("key rotate '>'")
+            case 3:
+                mesh.kill(name)
+                await mesh.restart(name)
+            case 4:
+                await mesh.restart(name)
+            case 5:
+                mesh.cut_power("broker", unsynced=2)
+                await mesh.restart("broker")
+            case 6:
+                await mesh.command(f"route retention {NOTES.text} --events 150 --yes")
+            case _:
+                pass
+
+    async def compare(self, lab: mf.Node) -> None:
+        dice = self.dice
+        everything = await lab.history(NOTES)
+        for _ in range(5):
+            since = dice.randrange(100)
+            until = since + dice.choice((1, 10, 100))
+            key = dice.choice([None, None, *"abc"])
+            in_range = [event for event in everything if since <= event.time < until]
+            expected = ids(event for event in in_range if key in (None, event.key))
+            past = await lab.history(NOTES, since=since, until=until, key=key)
+            assert ids(past) == expected
+            assert {gap.reason for gap in past.gaps} <= {gap.reason for gap in everything.gaps}
+            limit = 1 + len(expected) // 3
+            assert await in_pages(lab, NOTES, limit, since=since, until=until, key=key) == expected
+            assert (
+                ids(await lab.history(FLEET, since=since, until=until, device="plant", key=key)) == expected
+            )
+        newest = {event.key: event for event in sorted(everything, key=lambda event: event.value)}
+        assert ids((await lab.latest(NOTES)).values()) == ids(newest.values())
+        assert ids((await lab.latest(NOTES, key="a")).values()) == ids([newest["a"]] if "a" in newest else [])
+        assert ids((await lab.latest(FLEET)).values()) == ids(newest.values())
+
+
+@pytest.mark.usefixtures("small_blocks")
+@pytest.mark.seeds([1], new=28)
+async def test_indexed_queries_equal_a_full_scan(simulated_mesh: SimulatedMesh, seed: int) -> None:
+    *_, lab = await simulated_mesh.start("plant", "standby", "lab")
+    plant = RandomPlant(simulated_mesh, random.Random(seed))
+    for _ in range(24):
+        await plant.step()
+    await simulated_mesh.advance(30)
+    await plant.compare(lab)
+
+
+@pytest.mark.usefixtures("small_blocks")
+async def test_a_false_summary_hides_no_event_of_another_writer(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def claim_everything(block: Any) -> dict[str, BlockSummary]:
+        return {"summaries": msgspec.structs.replace(block.summary, first_seq=1, keys=b"")}
+
+    plant, standby, lab = await simulated_mesh.start("plant", "standby", "lab")
+    # The second event has no summary.
+    for size_bytes in (1000, 1):
+        await store(plant, 1, ["alarm"], size_bytes)
+    monkeypatch.setattr("meshfold_mesh.durable.writing.indexer._Block.parts", claim_everything)
+    await store(standby, 2, ["alarm"])
+    await simulated_mesh.advance(2)
+    assert [event.time for event in await lab.history(NOTES, key="alarm")] == [1, 1]
+    # A writer cannot retract its earlier summary either.
+    await store(plant, 3, ["other"])
+    await simulated_mesh.advance(2)
+    assert [event.time for event in await lab.history(NOTES, key="alarm", until=2)] == [1, 1]
+
+
+@pytest.mark.usefixtures("small_blocks")
+async def test_a_block_that_the_broker_withholds_is_a_gap(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def withhold(plan: index.ScanPlan, entry: StreamMessage) -> bool:
+        return False
+
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    for time in range(3):
+        await store(plant, time, ["alarm"])
+    await simulated_mesh.advance(2)
+    monkeypatch.setattr(index.ScanPlan, "accepts", withhold)
+    for time in range(3):
+        past = await lab.history(NOTES, since=time, until=time + 1)
+        assert [(gap.reason, gap.events) for gap in past.gaps] == [("lost", 1)]
+
+
+@pytest.mark.usefixtures("small_blocks")
+async def test_a_summary_needs_the_key_of_its_events(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    plant, newcomer = await mesh.start("plant", "newcomer")
+    for size_bytes in (1000, 1):
+        await store(plant, 1, ["old"], size_bytes)
+    await mesh.command("key rotate '>'")
+    await mesh.advance(5)
+    for _ in range(2):
+        await store(plant, 2, ["new"])
+    await mesh.apply(RULES.replace('["lab"]', '["lab", "newcomer"]'))
+    await mesh.advance(5)
+    with pytest.raises(GrantDenied, match="reads_since"):
+        await newcomer.history(NOTES, key="unknown")
+
+    async def summaries() -> list[BlockSummary]:
+        log = parts_of(newcomer).store.routes.log
+        route_index = index.RouteIndex(log, NOTES, await log.layouts(NOTES))
+        await route_index.load(lambda: None)
+        return [block.summary for block in route_index.blocks]
+
+    assert [summary.min_ns for summary in await Reply(summaries(), parts_of(newcomer).scope.loop)] == [2]
+
+
+@pytest.mark.usefixtures("small_blocks")
+async def test_the_work_for_a_summary_is_linear_in_its_size(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def inflate(block: Any) -> dict[str, BlockSummary]:
+        first = block.summary.events[0]
+        events = [msgspec.structs.replace(first, incarnation=run.to_bytes(8)) for run in range(100)]
+        return {"summaries": msgspec.structs.replace(block.summary, events=events, keys=key_hash("a") * 100)}
+
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    monkeypatch.setattr("meshfold_mesh.durable.writing.indexer._Block.parts", inflate)
+    for time in range(2):
+        await store(plant, time, ["a"])
+        await simulated_mesh.advance(2)
+    compare = Mock(return_value=False)
+    monkeypatch.setattr("meshfold_mesh.durable.latest_order.EventRank.is_older_than", compare)
+    assert (await lab.latest(NOTES))["a"].time == 1
+    assert 0 < compare.call_count <= 300
