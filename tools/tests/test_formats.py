@@ -42,7 +42,7 @@ EXEMPT = {
         "connectors.gateway.variables": "values of users",
         "mesh.node.introspection.route_tables mesh.voter.members.contact_handlers": "measures a size",
         "mesh.voter.store.schemas": "checks that a schema is canonical JSON",
-        "mesh.transport.* mesh.log.client.jetstream mesh.voter.store.stream": "the protocol of NATS",
+        "mesh.transport.* mesh.durable.client.jetstream mesh.voter.store.stream": "the protocol of NATS",
         "mesh.telemetry.broker_hops mesh.member.config.nats_login mesh.sites.listener": "formats of NATS",
         "ops.deploy.store_backup": "the protocol of NATS",
         "connectors.postgres connectors.decoder connectors.messages": "the formats of other systems",

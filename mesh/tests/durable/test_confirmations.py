@@ -116,22 +116,25 @@ async def test_one_query_admits_all_entries_of_a_retired_writer(simulated_mesh: 
     assert queries["durable_writer"] <= 3
 
 
-@pytest.mark.mesh(rules=RULES)
 async def test_a_restored_voter_keeps_the_entries_of_a_grant_that_it_does_not_know(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    route = WATTS.of("meter-1")
+    route = WATTS.of("plant")
+    granting = RULES.replace("{self}", "plant")
+    await mesh.apply(granting)
     meter = await mesh.start("meter-1")
-    await publish_for(mesh, meter, 10)
-    await mesh.apply(RULES.replace("{self}/power/watts", "{self}/power/volts"))
+    await meter.publish(route, 1, until="broker")
+    await mesh.advance(10)
+    await mesh.apply(RULES)
     await mesh.advance(10)
     folder = mesh.folder("hub")
     backup = mesh.root_key.with_name("hub.backup")
     await mesh.command(f"voter backup {backup} --state-dir {folder}")
-    await mesh.apply(RULES)
+    await mesh.apply(granting)
     await mesh.advance(10)
-    await publish_for(mesh, meter, 10)
+    await meter.publish(route, 2, until="broker")
+    await mesh.until(lambda: not unconfirmed(meter, route))
     await mesh.stop(meter)
     await mesh.stop("hub")
     shutil.rmtree(folder)
@@ -140,7 +143,7 @@ async def test_a_restored_voter_keeps_the_entries_of_a_grant_that_it_does_not_kn
     await mesh.advance(20)
     office = await mesh.start("office")
     state = (await office.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
-    assert state is not None and state.events == 4
+    assert state is not None and state.events == 2
 
 
 async def publish_fleet(plant: mf.Node) -> None:

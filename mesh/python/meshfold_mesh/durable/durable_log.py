@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
@@ -66,13 +66,11 @@ from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.acknowledgements import AcknowledgeRequest, AcknowledgingPartitions
 from meshfold_mesh.protocol.call import NOTHING, Empty
-from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.purge import DURABLE_TOMBSTONE, TombstoneQuery, TombstoneResponse
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
@@ -166,7 +164,7 @@ class DurableLog:
         self.jetstream = JetStream(me, connection)
         self.downlink = Downlink(connection.transport, partial(voters.ask_once, DURABLE_PULL))
         self.writers = Writers(me.clock, trust.directory, trust.book, trust.starts, voters)
-        self.route_states = RouteStates(voters)
+        self.route_states = RouteStates(voters, trust.wildcard_routes, self.writers)
         self.groups = ProducerGroups(trust.book, voters)
         self.supersessions = KnownSupersessions()
         #: the addresses of the routes on which this run uses `node.bridge.append`
@@ -480,7 +478,7 @@ class DurableLog:
                 return FollowResponse(0, is_bypassed=True)
             # A reader that continues has met the writers already.
             is_first = after == first_after
-            matches = await self._states_of_matches(routes, start.partitions, writers=is_first)
+            matches = await self.route_states.of_matches(routes, start.partitions, writers=is_first)
             addresses = [route.address for route in routes]
             query = FollowRoutes(
                 addresses,
@@ -563,28 +561,7 @@ class DurableLog:
         query = RouteStateQuery(route.address, layout=True)
         if (state := (await self._voters.ask(DURABLE_STATE, query)).state) is None:
             return {}
-        return await self._states_of_matches([route], {}, layouts=True) or {route.address: state}
-
-    async def _states_of_matches(
-        self,
-        routes: Sequence[Route[Any]],
-        partitions: Mapping[str, Partition],
-        *,
-        layouts: bool = False,
-        writers: bool = False,
-    ) -> dict[str, RouteState]:
-        """Return the stored routes that placeholders match, by address. Their keys are fetched meanwhile."""
-        states: dict[str, RouteState] = {}
-        ask = partial(self._voters.ask, DURABLE_ROUTES)
-        for route in (route for route in routes if route.placeholders):
-            query = ListRoutes("", route.addr.pattern, True, layouts, partitions.get(route.address), writers)
-            for listed in await list_routes(ask, query):
-                if listed.writer is not None:
-                    self.writers.offer(listed.address, listed.writer)
-                if listed.state is not None:
-                    states[listed.address] = listed.state
-                    self._trust.wildcard_routes.want("m", parse_address(listed.address))
-        return states
+        return await self.route_states.of_matches([route], {}, layouts=True) or {route.address: state}
 
     def follow(
         self,

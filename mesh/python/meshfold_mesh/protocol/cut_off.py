@@ -48,7 +48,8 @@ class CutOff(Record, frozen=True, array_like=True):
 
     def including(self, entry: StreamOffset) -> CutOff:
         """Return the smallest cut-off that covers this one and an entry."""
-        first, last = self.first, self.last
+        first = self.first
+        last = self.last
         return CutOff(
             StreamOffset(min(first.seq, entry.seq), min(first.time_ns, entry.time_ns)),
             StreamOffset(max(last.seq, entry.seq), max(last.time_ns, entry.time_ns)),

@@ -20,13 +20,13 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.stored_rows import StoredRowsResponse
 from meshfold_mesh.protocol.stream_position import EntryQuery, StreamPosition
 
-__all__ = ("Confirmer", "Finding", "first_missing_row")
+__all__ = ("ConfirmationResult", "Confirmer", "first_missing_row")
 
 #: Seconds without a confirmation after which the voters are asked whether the stream has the oldest entry.
 OVERDUE_S: Final = 90.0
 
 
-class Finding(Enum):
+class ConfirmationResult(Enum):
     """The result of a round of confirmations."""
 
     #: No entry is known to be missing.
@@ -62,7 +62,7 @@ class Confirmer:
         #: by the clock of the event loop
         self._overdue_at: float | None = None
 
-    async def confirm(self, position: StreamPosition, *, is_urgent: bool) -> Finding:
+    async def confirm(self, position: StreamPosition, *, is_urgent: bool) -> ConfirmationResult:
         """Confirm what a position allows. It raises the errors of `VoterClient.ask` and `LocalStore`.
 
         :param is_urgent: whether somebody waits, so that the voters should save their count now
@@ -76,16 +76,16 @@ class Confirmer:
             self._overdue_at = None
             declared = self._outbox.declared
             if declared is None or state.position.generation != declared.generation:
-                return Finding.OTHER_GENERATION
+                return ConfirmationResult.OTHER_GENERATION
             if not state.is_stored and waiting in receipts:
-                return Finding.LOST
+                return ConfirmationResult.LOST
             position = state.position
         self._record_doubt(position)
         saved = list(takewhile(lambda receipt: receipt.seq <= position.saved_seq, receipts))
         if saved and self._outbox.confirmed <= self._doubted_row:
             return await self._confirm_counted(saved, position.generation)
         self._confirm(saved)
-        return Finding.INTACT
+        return ConfirmationResult.INTACT
 
     def forget_doubts(self) -> None:
         """Call it when the receipts are removed, so that all unconfirmed rows are sent again."""
@@ -106,20 +106,24 @@ class Confirmer:
             self._epoch = position.epoch
             self._doubted_row = max(self._doubted_row, outbox.sent)
 
-    async def _confirm_counted(self, saved: list[BrokerReceipt], generation: str) -> Finding:
+    async def _confirm_counted(self, saved: list[BrokerReceipt], generation: str) -> ConfirmationResult:
         outbox = self._outbox
         stream = await self._log.stored_rows(self._route.addr, outbox.rows.id, is_refill=False)
         if stream.generation != generation:
-            return Finding.OTHER_GENERATION
+            return ConfirmationResult.OTHER_GENERATION
         self._confirm(list(takewhile(lambda receipt: receipt.seq < stream.floor_seq, saved)))
         # Only the rows on disk can be compared.
         written = [receipt for receipt in saved if outbox.confirmed < receipt.number <= outbox.written]
         if not written:
-            return Finding.INTACT
+            return ConfirmationResult.INTACT
         missing = await first_missing_row(outbox, stream, outbox.confirmed, written[-1].number)
         end = written[-1].number + 1 if missing is None else missing.number
         self._confirm([receipt for receipt in saved if receipt.number < end])
-        return Finding.LOST if missing is not None and written[-1] in outbox.receipts else Finding.INTACT
+        return (
+            ConfirmationResult.LOST
+            if missing is not None and written[-1] in outbox.receipts
+            else ConfirmationResult.INTACT
+        )
 
     def _confirm(self, counted: list[BrokerReceipt]) -> None:
         """Confirm the rows of those receipts that the sender has not removed meanwhile."""

@@ -26,7 +26,7 @@ from meshfold_mesh.durable.client.entry_reader import RETRY_S
 from meshfold_mesh.durable.disk.outbox import BrokerReceipt, Outbox
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.writing.announcements import Announcements
-from meshfold_mesh.durable.writing.confirmer import Confirmer, Finding
+from meshfold_mesh.durable.writing.confirmer import ConfirmationResult, Confirmer
 from meshfold_mesh.durable.writing.entry_writer import EntryWriter
 from meshfold_mesh.durable.writing.indexer import RouteIndexer
 from meshfold_mesh.durable.writing.refiller import Refiller
@@ -321,11 +321,13 @@ class OutboxSender:
             self.verify_soon()
             return
         position = await self._log.watch.current(self._route.address, outbox.declared.generation)
-        finding = Finding.OTHER_GENERATION
+        result = ConfirmationResult.OTHER_GENERATION
         if position.generation == outbox.declared.generation:
             is_urgent = self.is_urgent or outbox.is_nearly_full
-            finding = await self._confirmer.confirm(position, is_urgent=is_urgent)
-        self._must_resend |= finding is Finding.LOST
-        if self._must_resend or (finding is Finding.OTHER_GENERATION and not self.refiller.is_postponed):
+            result = await self._confirmer.confirm(position, is_urgent=is_urgent)
+        self._must_resend |= result is ConfirmationResult.LOST
+        if self._must_resend or (
+            result is ConfirmationResult.OTHER_GENERATION and not self.refiller.is_postponed
+        ):
             self._require_verification()
         outbox.notify()
