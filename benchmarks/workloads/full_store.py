@@ -88,13 +88,7 @@ class Voter(Member):
         (self.ledger,) = (ledger for ledger in instances(Ledger) if TABLE.address in ledger.routes)
         self.stream = next(stream for stream in instances(StoreStream) if stream.alias == "fleet")
         self.now_ns = 0
-        usages = vars(self.ledger)["_usages"]
-        expire = usages.expire
-
-        async def expire_at_set_time(addresses: set[str], now_ns: int) -> None:
-            await expire(addresses, now_ns and self.now_ns)
-
-        usages.expire = expire_at_set_time
+        vars(self.ledger)["_expiry_ns"] = lambda: self.now_ns
 
     async def stored(self) -> tuple[int, int, int]:
         """Return the messages and the bytes in the stream, and how many messages were removed."""

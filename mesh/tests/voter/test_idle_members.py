@@ -21,7 +21,7 @@ nodes.device = ["device-*"]
 DEVICES = 6
 MINUTES = 2
 #: For each device and minute. A job that visits every member once a second needs about 1,000.
-LINES_MAX = 3600
+LINES_MAX = 2400
 
 pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES, grace="30d")]
 

@@ -32,6 +32,7 @@ from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store import foreign_messages, ledger
 from meshfold_mesh.voter.store.entry_sum import EntrySum
+from meshfold_mesh.voter.store.expiry_schedule import ExpirySchedule
 from meshfold_mesh.voter.store.ledger import IDLE_HEAD_MS, SKEW_MS_MAX, Ledger
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
@@ -461,7 +462,7 @@ class Model:
         )
         assert self.catalog.tombstone(self.address, tag) == expected
         assert await self.real.is_intact(self.address)
-        self.real.routes[self.address] = await self.declare(self.address)
+        self.real.set_route(self.address, await self.declare(self.address))
         assert self.real.last_run(self.address, tag) == 0
 
     async def check_stream(self) -> None:
@@ -642,7 +643,7 @@ class Traffic(Model):
                 real.quotas.fixed["edge"] = real.quotas.used["edge"] + self.random.randrange(2000)
             case 2:
                 retention = Retention(AGE_MS / 1000, SIZE_BYTES, self.random.choice([None, 500]))
-                real.routes[PLAIN] = structs.replace(real.routes[PLAIN], retention=retention)
+                real.set_route(PLAIN, structs.replace(real.routes[PLAIN], retention=retention))
             case 3:
                 await real.trim(PLAIN, self.stream.last_seq + self.random.randrange(-5, 5))
             case 4:
@@ -680,6 +681,18 @@ class Traffic(Model):
         return [*states, self.real.positions.position.rejected, self.stream.messages]
 
 
+class AgingTraffic(Traffic):
+    """Routes also expire while nothing is stored."""
+
+    async def disturb(self) -> None:
+        await super().disturb()
+        for _ in range(self.random.randrange(4)):
+            self.now_ms += self.random.randrange(AGE_MS // 2)
+            await self.real.has_same_messages()
+            await self.real.settle()
+            await self.real.expire_and_save()
+
+
 @settings(max_examples=12)
 @given(st.integers(0))
 @example(114)  # Rows that follow a reuse of their numbers.
@@ -689,6 +702,16 @@ def test_any_batches_and_sums_give_the_same_ledger_as_single_entries(seed: int) 
     sizes = Random(seed)
     batched = asyncio.run(Traffic(seed).states(lambda: sizes.randint(1, 20)))
     for state, expected in zip(batched, single, strict=True):
+        assert state == expected
+
+
+@settings(max_examples=12)
+@given(st.integers(0))
+def test_the_schedule_expires_the_same_as_a_scan_of_all_routes(seed: int) -> None:
+    with patch.object(ExpirySchedule, "due", lambda *_: set(ROUTES)):
+        scanned = asyncio.run(AgingTraffic(seed).states(lambda: 20))
+    scheduled = asyncio.run(AgingTraffic(seed).states(lambda: 20))
+    for state, expected in zip(scheduled, scanned, strict=True):
         assert state == expected
 
 
@@ -707,7 +730,7 @@ async def test_expiry_waits_for_the_next_save_unless_a_writer_is_near_its_quota(
     traffic = Traffic(0)
     await traffic.open()
     real = traffic.real
-    real.routes[PLAIN] = structs.replace(real.routes[PLAIN], retention=Retention(None, SIZE_BYTES, 3))
+    real.set_route(PLAIN, structs.replace(real.routes[PLAIN], retention=Retention(None, SIZE_BYTES, 3)))
     real.quotas.fixed["edge"] = 70_000
     for entries in (1, 2, 3, 1):
         await real.count([traffic.entry(size=10_000)])

@@ -382,7 +382,7 @@ class StoreHandlers:
                 # Checked after the write, which follows any rules that were still being saved.
                 if self._catalog.streams.of(text) != ledger.head.alias:
                     raise rules_changed()
-                ledger.routes[text] = record
+                ledger.set_route(text, record)
                 earlier = list(self._catalog.writers(text))
                 await self._catalog.put_writer(text, sender.tag, writer)
             if query.appends:

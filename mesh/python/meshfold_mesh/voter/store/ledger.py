@@ -41,7 +41,7 @@ from meshfold_mesh.voter.store.position_tracker import PositionTracker
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.route_usages import RouteUsages
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.store_times import StoreTimes
 from meshfold_mesh.voter.store.stream import StoreStream, StreamInfo
 from meshfold_mesh.voter.store.usage import RouteUsage
@@ -159,6 +159,16 @@ class Ledger:
     def usage(self, address: str) -> RouteUsage:
         """The usage of a route."""
         return self._usages.of(address)
+
+    def set_route(self, address: str, record: RouteRecord) -> None:
+        """Apply a declaration that the control log has."""
+        self.routes[address] = record
+        self._usages.schedule.mark_changed(address)
+
+    @property
+    def shortened(self) -> set[str]:
+        """See `RouteUsages.shortened`."""
+        return self._usages.shortened
 
     def changed_since(self, change: int) -> list[tuple[int, str]]:
         """See `RouteUsages.changed_since`."""
@@ -400,15 +410,16 @@ class Ledger:
 
     async def expire(self) -> None:
         """Schedule the removal of what is beyond the retention of its route."""
-        await self._expire(set(self.routes))
+        now_ns = self._expiry_ns()
+        await self._usages.expire(self._usages.schedule.due(now_ns), now_ns)
 
     async def expire_near_quota(self) -> None:
         """Like `expire`, for the nodes that use more than half of their quota, and may wait for the space."""
-        await self._expire(self._usages.charged_to(self.quotas.nodes_near_quota()))
+        await self._usages.expire(self._usages.charged_to(self.quotas.nodes_near_quota()), self._expiry_ns())
 
-    async def _expire(self, addresses: set[str]) -> None:
+    def _expiry_ns(self) -> int:
         # Use the earlier of the two clocks, so that one wrong clock cannot cause deletions.
-        await self._usages.expire(addresses, min(self._broker_ms(), self._clock.now_ms()) * 10**6)
+        return min(self._broker_ms(), self._clock.now_ms()) * 10**6
 
     @property
     def has_fast_writers(self) -> bool:

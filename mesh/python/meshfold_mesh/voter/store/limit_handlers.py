@@ -119,7 +119,7 @@ class LimitHandlers:
                 await self._catalog.put_usage(address.text, usage)
             record = structs.replace(known, retention=retention, pinned=query.retention is not None)
             await self._catalog.put_route(address.text, record)
-            ledger.routes[address.text] = record
+            ledger.set_route(address.text, record)
             return retention
 
 

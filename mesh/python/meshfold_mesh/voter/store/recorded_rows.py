@@ -351,6 +351,12 @@ class RecordedRows(msgspec.Struct, array_like=True):
         self._remove(expired)
         return max((group.missing_until_ns if group.missing_events else 0 for group in expired), default=None)
 
+    @property
+    def oldest_ns(self) -> float:
+        """The earliest time that `expire` has not passed yet; infinite without rows."""
+        times_ns = (group.last_ns if group.is_expiring else group.first_ns for group in self._groups())
+        return min(times_ns, default=math.inf)
+
     def _remove(self, groups: Iterable[_Group]) -> None:
         if removed := set(map(id, groups)):
             kept = (

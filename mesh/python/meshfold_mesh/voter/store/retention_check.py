@@ -43,8 +43,9 @@ def _warnings(ledgers: list[Ledger], now_ns: int) -> Iterator[tuple[str, str, st
     shortened = sorted(
         (held_s, address, record.retention)
         for ledger in ledgers
-        for address, record in ledger.routes.items()
-        if (held_s := ledger.usage(address).shortened_to_s(record.retention, now_ns)) is not None
+        for address in ledger.shortened
+        if (record := ledger.routes.get(address)) is not None
+        and (held_s := ledger.usage(address).shortened_to_s(record.retention, now_ns)) is not None
         and not is_compacted(address, record)
     )
     for held_s, address, retention in shortened[:WARNINGS_MAX]:

@@ -7,7 +7,9 @@ all usages.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
@@ -25,6 +27,7 @@ from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.protocol.store import StreamOffset, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.entry_sum import EntrySum
+from meshfold_mesh.voter.store.expiry_schedule import ExpirySchedule
 from meshfold_mesh.voter.store.purger import Purger
 from meshfold_mesh.voter.store.quotas import Charges
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
@@ -36,6 +39,8 @@ __all__ = ("RouteUsages",)
 
 #: Usages that are saved at once.
 AT_ONCE: Final = 64
+#: Routes that expire in one turn of the event loop.
+TURN_ROUTES: Final = 256
 #: Entries that are read at once. Each response can have 1 MiB.
 READS_AT_ONCE: Final = 16
 #: Writers whose names are remembered.
@@ -80,8 +85,13 @@ class RouteUsages:
         self._changes = dict(zip(routes, count(1)))
         self._change_numbers = count(len(routes) + 1)
         self.charges = charges
+        self.schedule = ExpirySchedule(routes)
+        #: the routes of which the size limit has removed messages
+        self.shortened: set[str] = set()
         for address in routes:
             usage = self.of(address)
+            if usage.evicted[0]:
+                self.shortened.add(address)
             # An earlier leader may have stopped between saving and purging.
             self.purger.add(address, usage, usage.floor_seq)
             for node, size_bytes in usage.charges.items():
@@ -143,6 +153,7 @@ class RouteUsages:
         """Charge a node for a message that was added to the usage of a route, or to its sum."""
         self.charges.charge(node, size_bytes)
         self.unsaved.add(address)
+        self.schedule.mark_changed(address)
         self.unsaved_bytes += size_bytes
         if is_entry:
             self._changes.pop(address, None)
@@ -170,32 +181,49 @@ class RouteUsages:
         """Schedule the removal of what is beyond the retention of these routes at a time."""
         sent_patterns = cache(self._catalog.sent_patterns)
         run_ends: dict[str, tuple[int, bytes]] = {}
-        for address in sorted(addresses | self._due_with(addresses, now_ns)):
-            usage = self.of(address)
-            expired = usage.expired_events
-            extents = usage.extents
-            record = self._routes[address]
-            if now_ns and usage.expire_rows(record.retention, now_ns):
-                self.unsaved.add(address)
-            # The entries of a mirror are larger, so its values could exceed a limit that suffices at home.
-            keeps_latest = record.delivery == HISTORY_AND_LATEST or (
-                record.delivery == "latest" and is_mirror(address)
-            )
-            if usage.expire(record.retention, now_ns, keeps_latest=keeps_latest):
-                usage.expired_before_link = {
-                    site: usage.expired_before_link.get(site, expired)
-                    for site, patterns in sent_patterns().items()
-                    if selects(patterns, address)
-                }
-                self.charges.refund(usage.refund())
-                self._unscheduled.add(address)
-                ends = ((last, writer) for writer, ranges in extents.items() for _, last in ranges)
-                if expired_ends := [end for end in ends if end[0] <= usage.expired_seq]:
-                    run_ends[address] = max(expired_ends)
+        for number, address in enumerate(sorted(addresses | self._due_with(addresses, now_ns)), 1):
+            if not number % TURN_ROUTES:
+                await asyncio.sleep(0)
+            if address in self._routes and (end := self._expire_route(address, now_ns, sent_patterns)):
+                run_ends[address] = end
         runs = [(self.of(address), *end) for address, end in run_ends.items() if not is_mirror(address)]
         for start in range(0, len(runs), READS_AT_ONCE):
             await all_of(self._record_expired_run(*run) for run in runs[start : start + READS_AT_ONCE])
         await self._save_floors(sorted(self._unscheduled))
+
+    def _expire_route(
+        self, address: str, now_ns: int, sent_patterns: Callable[[], Mapping[str, tuple[str, ...]]]
+    ) -> tuple[int, bytes] | None:
+        """Return the last entry and the writer of the newest run that has expired now, if there is one."""
+        usage = self.of(address)
+        expired = usage.expired_events
+        extents = usage.extents
+        record = self._routes[address]
+        has_expired_rows = bool(now_ns) and usage.expire_rows(record.retention, now_ns)
+        if has_expired_rows:
+            self.unsaved.add(address)
+        # The entries of a mirror are larger, so its values could exceed a limit that suffices at home.
+        keeps_latest = record.delivery == HISTORY_AND_LATEST or (
+            record.delivery == "latest" and is_mirror(address)
+        )
+        has_expired = usage.expire(record.retention, now_ns, keeps_latest=keeps_latest)
+        if has_expired or has_expired_rows:
+            self.schedule.mark_changed(address)
+        elif now_ns:
+            self.schedule.record(address, usage.deadline_ns(record.retention))
+        if usage.evicted[0]:
+            self.shortened.add(address)
+        if not has_expired:
+            return None
+        usage.expired_before_link = {
+            site: usage.expired_before_link.get(site, expired)
+            for site, patterns in sent_patterns().items()
+            if selects(patterns, address)
+        }
+        self.charges.refund(usage.refund())
+        self._unscheduled.add(address)
+        ends = ((last, writer) for writer, ranges in extents.items() for _, last in ranges)
+        return max((end for end in ends if end[0] <= usage.expired_seq), default=None)
 
     def _due_with(self, addresses: set[str], now_ns: int) -> set[str]:
         """Return the routes that reach the same age limit as one of these, so that one purge serves all."""
@@ -205,8 +233,8 @@ class RouteUsages:
             return usage is not None and usage.is_due_by_age(self._routes[address].retention, now_ns)
 
         ages = {self._routes[address].retention.age_s for address in filter(is_due, addresses)}
-        routes = self._routes.items() if ages else ()
-        return {address for address, record in routes if record.retention.age_s in ages and is_due(address)}
+        due = filter(is_due, self.schedule.due(now_ns) if ages else ())
+        return {address for address in due if self._routes[address].retention.age_s in ages}
 
     async def _record_expired_run(self, usage: RouteUsage, seq: int, writer: bytes) -> None:
         """Read the last entry of a run before it is purged. A failure must not prevent the purge."""
@@ -286,6 +314,8 @@ class RouteUsages:
         if (usage := self._usages.pop(address, None)) is not None:
             self.charges.refund(usage.charges)
         self.purger.forget(address)
+        self.schedule.record(address, math.inf)
+        self.shortened.discard(address)
         self._changes.pop(address, None)
         self.unsaved.discard(address)
         self._unscheduled.discard(address)

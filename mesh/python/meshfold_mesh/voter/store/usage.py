@@ -380,6 +380,13 @@ class RouteUsage(msgspec.Struct):
             return saved_floor_seq
         return max(self.floor_seq, self.spans[0].first_seq) if self.spans else None
 
+    def deadline_ns(self, retention: Retention) -> float:
+        """Return the time until which neither `expire` nor `expire_rows` removes anything for its age."""
+        if retention.age_s is None:
+            return math.inf
+        spans_ns = _expiry_ns(self.spans[0].last_ns, retention) if self.spans else math.inf
+        return min(spans_ns, self.recorded.oldest_ns + int(retention.age_s * 1e9))
+
     def is_due_by_age(self, retention: Retention, now_ns: int) -> bool:
         """Return whether the oldest span is beyond the age limit."""
         return bool(self.spans) and now_ns > _expiry_ns(self.spans[0].last_ns, retention)
