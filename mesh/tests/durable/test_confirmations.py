@@ -1,25 +1,23 @@
-"""Writers learn from the announced position what is confirmed, and readers from cut-offs whom to accept."""
+"""Writers learn from the announced position which rows are confirmed."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import shutil
-from collections import Counter
-from collections.abc import Generator
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 import meshfold as mf
+from mesh.tests.support.counted_queries import counted_queries
+from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.recount import is_entry, miscounts, stored_messages
 from mesh.tests.support.store_faults import confirmed, disk_of, state_of
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.durable.entry import LABEL_HEADER
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
-from meshfold_mesh.rpc.requester import Requester
-from meshfold_mesh.voter.store import header_reader
+from meshfold_mesh.voter.store import header_reader, labels, stored_rows
 from meshfold_mesh.voter.store.header_puller import HeaderPuller
 
 pytestmark = pytest.mark.slow
@@ -31,20 +29,6 @@ roles.meter = { publishes = ["{self}/power/watts"] }
 roles.office = { reads = ["*/power/watts"], reads_since = 2020-01-01 }
 nodes = { meter = ["meter-*"], office = ["office"] }
 """
-
-
-@contextlib.contextmanager
-def counted_queries() -> Generator[Counter[str]]:
-    """Count the queries of all nodes about durable routes, by name."""
-    counts = Counter[str]()
-    ask = Requester.ask
-
-    def count(requester: Requester, member: Any, call: Any, *arguments: Any, **options: Any) -> Any:
-        counts.update([call.name] if call.name.startswith("durable_") else [])
-        return ask(requester, member, call, *arguments, **options)
-
-    with patch.object(Requester, "ask", count):
-        yield counts
 
 
 async def publish_for(mesh: SimulatedMesh, meter: mf.Node, seconds: int) -> None:
@@ -89,61 +73,56 @@ async def test_an_entry_that_is_lost_before_it_is_counted_is_not_confirmed(
     assert sorted((await office.history(route)).values) == [1, 1, 1, 2] + [3] * later_events
 
 
-@pytest.mark.mesh(rules=RULES)
-async def test_a_new_reader_gets_the_writers_of_a_fleet_in_pages(simulated_mesh: SimulatedMesh) -> None:
+async def test_entries_whose_labels_are_invalid_are_not_confirmed(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    for meter in await mesh.start(*(f"meter-{number}" for number in range(4))):
-        await meter.publish(WATTS.of(meter.name), 1, until="broker")
-    office = await mesh.start("office")
-    seen: list[int] = []
-    with counted_queries() as queries:
-        office.on(WATTS, name="save")(seen.append)
-        await mesh.until(lambda: len(seen) == 4)
-    assert not queries["durable_writer"]
+    route = WATTS.of("meter")
+    meter, office = await mesh.start("meter", "office")
+    with patch.object(labels, "HEADERS", frozenset[str]()):
+        await meter.publish(route, 1, until="broker")
+        await mesh.advance(100)
+        assert unconfirmed(meter, route)
+    await mesh.until(lambda: not unconfirmed(meter, route), within=100)
+    assert list((await office.history(route)).values) == [1]
 
 
-@pytest.mark.mesh(rules=RULES)
-async def test_one_query_admits_all_entries_of_a_retired_writer(simulated_mesh: SimulatedMesh) -> None:
+async def test_rows_that_the_voters_do_not_list_are_not_sent_again(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    meter = await mesh.start("meter-1")
-    await publish_for(mesh, meter, 50)
-    await mesh.stop(meter)
-    await mesh.command("node retire meter-1")
-    office = await mesh.start("office")
+    route = WATTS.of("meter")
+    meter = await mesh.start("meter")
+    with patch.object(stored_rows, "WRITERS_MAX", 0):
+        for value in range(3):
+            await meter.publish(route, value, until="broker")
+        await mesh.until(lambda: not unconfirmed(meter, route))
+    state = (await meter.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
+    assert state is not None and state.events == 3
+
+
+async def test_junk_with_a_label_makes_no_other_writer_ask(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    odd, meter = await mesh.start("odd", "meter")
+    await odd.publish(WATTS.of("odd"), 1, until="broker")
+    subject = parts_of(odd).connection.subjects.entries(WATTS.of("odd").address)
+    await publish_for(mesh, meter, 70)
     with counted_queries() as queries:
-        assert list((await office.history(WATTS.of("meter-1"))).values) == [1] * 10
-    # The others are for the identities of the voter, which has stored the retirement, and of the index.
-    assert queries["durable_writer"] <= 3
+        for _ in range(7):
+            await odd.diagnostics.transport.publish(subject, b"x", headers={LABEL_HEADER: "x"})
+            await publish_for(mesh, meter, 10)
+    assert not queries
 
 
-async def test_a_restored_voter_keeps_the_entries_of_a_grant_that_it_does_not_know(
+async def test_rows_after_a_purge_are_not_confirmed_under_the_old_ticket(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    route = WATTS.of("plant")
-    granting = RULES.replace("{self}", "plant")
-    await mesh.apply(granting)
-    meter = await mesh.start("meter-1")
-    await meter.publish(route, 1, until="broker")
-    await mesh.advance(10)
-    await mesh.apply(RULES)
-    await mesh.advance(10)
-    folder = mesh.folder("hub")
-    backup = mesh.root_key.with_name("hub.backup")
-    await mesh.command(f"voter backup {backup} --state-dir {folder}")
-    await mesh.apply(granting)
+    route = WATTS.of("meter")
+    meter, office = await mesh.start("meter", "office")
+    await publish_for(mesh, meter, 70)
+    await mesh.until(lambda: not unconfirmed(meter, route))
+    await mesh.command("route purge meter/power/watts --yes")
     await mesh.advance(10)
     await meter.publish(route, 2, until="broker")
-    await mesh.until(lambda: not unconfirmed(meter, route))
-    await mesh.stop(meter)
-    await mesh.stop("hub")
-    shutil.rmtree(folder)
-    await mesh.command(f"voter restore {backup} --state-dir {folder} --key-file {mesh.root_key} --yes")
-    await mesh.start("hub")
-    await mesh.advance(20)
-    office = await mesh.start("office")
-    state = (await office.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
-    assert state is not None and state.events == 2
+    await mesh.until(lambda: not unconfirmed(meter, route), within=200)
+    assert list((await office.history(route)).values) == [2]
 
 
 async def publish_fleet(plant: mf.Node) -> None:

@@ -326,6 +326,7 @@ class Model:
         await self.count()
         assert not self.real.urgent
         message = self.append()
+        del self.entries[message.seq]
         header = self.random.choice([LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream", "Nats-Rollup"])
         self.stream.messages[message.seq] = message._replace(headers={**message.headers, header: "x"})
         await self.count()

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_mesh.protocol.access import Access, UsesStore
-from meshfold_mesh.protocol.call import Call, Count, Record
+from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.paging import RouteName
 from meshfold_mesh.protocol.store import StreamOffset, Writer
@@ -20,8 +20,8 @@ class WriterQuery(Record, frozen=True):
 
     route: RouteName
     writer: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
-    #: the entry that the sender has to verify; 0 if it needs only the identity
-    seq: Count = 0
+    #: the entry that the sender has to verify; None if it needs only the identity
+    entry: StreamOffset | None = None
 
 
 class WriterResponse(Record, frozen=True):

@@ -104,15 +104,13 @@ class Writers:
             known = self._cut_offs.get((address.text, tag))
             if known and tag in self._identities and _admits(known, entry, is_rejected_copy=is_rejected_copy):
                 break
-            response = await self._try_ask(address, tag, entry.seq)
+            response = await self._try_ask(address, tag, entry)
             if self.is_entitled(address, tag, incarnation):
                 break
             if response.is_pending:
                 await asyncio.sleep(PENDING_S)
                 continue
-            # The clock of the broker may have been set back since it stored the entry.
-            counted = StreamOffset(response.counted.seq, max(response.counted.time_ns, entry.time_ns))
-            known = structs.replace(response, writer=None, counted=counted)
+            known = structs.replace(response, writer=None)
             if response.writer is not None and _admits(known, entry, is_rejected_copy=is_rejected_copy):
                 self._cut_offs[address.text, tag] = known
                 break
@@ -128,7 +126,7 @@ class Writers:
         :raises GrantDenied: if this node may not read the route
         """
         while tag not in self._voter_identities:
-            response = await self._try_ask(address, tag, 0)
+            response = await self._try_ask(address, tag, None)
             if response.voter:
                 self._voter_identities[tag] = Identity.parse(response.voter)
             elif response.is_pending:
@@ -143,7 +141,7 @@ class Writers:
         It raises the errors of `VoterClient.ask`.
         """
         if tag not in self._identities and not self.owns(address, tag):
-            await self._ask(address, tag, 0)
+            await self._ask(address, tag, None)
         return self._identities.get(tag)
 
     def is_entitled(self, address: Address, tag: bytes, incarnation: bytes) -> bool:
@@ -156,15 +154,15 @@ class Writers:
             self._identities[tag] = known
         return tag in self._identities and self._book.probe(tag, Action.OWN, address).allowed
 
-    async def _ask(self, address: Address, tag: bytes, seq: int) -> WriterResponse:
-        response = await self._voters.ask(DURABLE_WRITER, WriterQuery(address.text, tag, seq))
+    async def _ask(self, address: Address, tag: bytes, entry: StreamOffset | None) -> WriterResponse:
+        response = await self._voters.ask(DURABLE_WRITER, WriterQuery(address.text, tag, entry))
         if response.writer is not None:
             self.learn(response.writer)
         return response
 
-    async def _try_ask(self, address: Address, tag: bytes, seq: int) -> WriterResponse:
+    async def _try_ask(self, address: Address, tag: bytes, entry: StreamOffset | None) -> WriterResponse:
         try:
-            return await self._ask(address, tag, seq)
+            return await self._ask(address, tag, entry)
         except MeshfoldError as error:
             # A forged response says nothing about the entry.
             if error.retryable or isinstance(error, FrameRejected):

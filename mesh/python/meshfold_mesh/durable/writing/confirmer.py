@@ -87,10 +87,9 @@ class Confirmer:
         self._confirm(saved)
         return ConfirmationResult.INTACT
 
-    def forget_doubts(self) -> None:
-        """Call it when the receipts are removed, so that all unconfirmed rows are sent again."""
-        self._doubted_row = -1
-        self._overdue_at = None
+    def doubt(self) -> None:
+        """Put the unconfirmed rows and the next entry in doubt."""
+        self._doubted_row = max(self._doubted_row, self._outbox.sent)
 
     def _is_overdue(self) -> bool:
         now = asyncio.get_running_loop().time()
@@ -104,7 +103,7 @@ class Confirmer:
         may_be_rejected = rejected_seq and any(0 < receipt.seq <= rejected_seq for receipt in outbox.receipts)
         if position.epoch != self._epoch or may_be_rejected:
             self._epoch = position.epoch
-            self._doubted_row = max(self._doubted_row, outbox.sent)
+            self.doubt()
 
     async def _confirm_counted(self, saved: list[BrokerReceipt], generation: str) -> ConfirmationResult:
         outbox = self._outbox
@@ -117,18 +116,41 @@ class Confirmer:
         if not written:
             return ConfirmationResult.INTACT
         missing = await first_missing_row(outbox, stream, outbox.confirmed, written[-1].number)
-        end = written[-1].number + 1 if missing is None else missing.number
-        self._confirm([receipt for receipt in saved if receipt.number < end])
-        return (
-            ConfirmationResult.LOST
-            if missing is not None and written[-1] in outbox.receipts
-            else ConfirmationResult.INTACT
-        )
+        if missing is None:
+            self._confirm([receipt for receipt in saved if receipt.number <= written[-1].number])
+            return ConfirmationResult.INTACT
+        # The last receipts before that row can be those of its own parts.
+        before = max((receipt.number for receipt in saved if receipt.number < missing.number), default=0)
+        self._confirm([receipt for receipt in saved if receipt.number < before])
+        return await self._confirm_each(saved, missing.number, generation)
+
+    async def _confirm_each(
+        self, saved: list[BrokerReceipt], last_row: int, generation: str
+    ) -> ConfirmationResult:
+        """Ask about each entry up to a row, because the voters may have forgotten a range of rows."""
+        outbox = self._outbox
+        for receipt in saved:
+            if outbox.confirmed >= last_row or not self._is_next(receipt):
+                continue
+            if receipt.seq:
+                state = await self._log.entry_state(
+                    EntryQuery(self._route.address, receipt.seq, receipt.digest)
+                )
+                if state.position.generation != generation:
+                    return ConfirmationResult.OTHER_GENERATION
+                if not state.is_stored and self._is_next(receipt):
+                    return ConfirmationResult.LOST
+            self._confirm([receipt])
+        return ConfirmationResult.INTACT
+
+    def _is_next(self, receipt: BrokerReceipt) -> bool:
+        receipts = self._outbox.receipts
+        return bool(receipts) and receipts[0] is receipt
 
     def _confirm(self, counted: list[BrokerReceipt]) -> None:
         """Confirm the rows of those receipts that the sender has not removed meanwhile."""
         outbox = self._outbox
         for receipt in counted:
-            if outbox.receipts and outbox.receipts[0] is receipt:
+            if self._is_next(receipt):
                 outbox.confirmed = outbox.receipts.popleft().number
                 self._overdue_at = None

@@ -220,7 +220,8 @@ class OutboxSender:
         # Do this even without a response, so that no new row overtakes one that was lost or rejected.
         if self._must_resend or may_lack_entries:
             outbox.receipts.clear()
-            self._confirmer.forget_doubts()
+        # The entries may take another way now, on which their labels become invalid.
+        self._confirmer.doubt()
         outbox.declared = declared or outbox.declared
         self._entered = _State.UNCHECKED if declared is None else _State.SENDING, outages
         self._must_resend = False

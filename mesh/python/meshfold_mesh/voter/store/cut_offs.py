@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshfold_mesh.durable.entry import EntryLabel
+from meshfold_mesh.durable.ranges import overlaps
 from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
@@ -29,7 +30,8 @@ def after_last_entry(usage: RouteUsage, writer: bytes) -> list[CutOff]:
     """
     last = usage.last_entries.get(writer, StreamOffset())
     # The number of an expired entry may be one of an earlier generation.
-    by_time = [] if writer in usage.extents else [CutOff.after_time(last.time_ns)]
+    is_retained = overlaps(usage.extents.get(writer, []), last.seq, last.seq)
+    by_time = [] if is_retained else [CutOff.after_time(last.time_ns)]
     return [CutOff.after_entry(last.seq), *by_time]
 
 

@@ -71,6 +71,7 @@ from meshfold_mesh.protocol.store import (
     RouteStateResponse,
     SchemaQuery,
     SchemaResponse,
+    StreamOffset,
     TrimRequest,
     TrimResponse,
     Writer,
@@ -692,14 +693,19 @@ class StoreHandlers:
         voter = self._catalog.voter(query.writer)
         writer = self._known_writer(address, query.writer)
         response = WriterResponse(writer, b"" if voter is None else voter.identity)
-        if writer is None or not query.seq:
+        if writer is None or (entry := query.entry) is None:
             return response
-        ledger = await self._monitor(address.text).ledger()
-        is_pending = ledger.counted.seq < query.seq and query.seq < await ledger.end_seq()
-        cut_offs = ledger.cut_offs(address.text, query.writer) if address.text in ledger.routes else None
-        if is_pending or cut_offs is None:
+        monitor = self._monitor(address.text)
+        if (await monitor.ledger()).may_have_reused(address.text, query.writer, entry):
+            await monitor.check()
+        ledger = await monitor.ledger()
+        is_pending = ledger.counted.seq < entry.seq and entry.seq < await ledger.end_seq()
+        if is_pending or address.text not in ledger.routes:
             return msgspec.structs.replace(response, is_pending=is_pending)
-        return msgspec.structs.replace(response, cut_offs=cut_offs, counted=ledger.counted)
+        # The clock of the broker may have been set back since it stored the entry.
+        counted = StreamOffset(ledger.counted.seq, max(ledger.counted.time_ns, entry.time_ns))
+        cut_offs = ledger.cut_offs(address.text, query.writer)
+        return msgspec.structs.replace(response, cut_offs=cut_offs, counted=counted)
 
     async def entry(self, sender: Identity, query: EntryQuery) -> EntryState:
         """Handle `durable_entry`."""

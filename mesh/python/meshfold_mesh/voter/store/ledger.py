@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final
 
 from msgspec import structs
@@ -18,7 +19,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.durable.client.entry_reader import StreamMessage
-from meshfold_mesh.durable.entry import LABEL_HEADER, VOTER_SCHEMA_TAG, EntryLabel, ticket_for
+from meshfold_mesh.durable.entry import VOTER_SCHEMA_TAG, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
@@ -60,6 +61,18 @@ SKEW_MS_MAX: Final = 1000
 MIRRORED_MAX: Final = 4096
 #: Saving does not wait for its interval once the changed routes have this many new bytes on average.
 UNSAVED_BYTES_MAX: Final = 16 * 2**20
+#: No message that was just stored is so far ahead of the broker's clock.
+FUTURE_MS: Final = 60_000
+
+
+class _Verdict(Enum):
+    """What earlier ledgers have decided about a message, perhaps by grants that this one does not know."""
+
+    ACCEPTED = auto()
+    #: It is older than a loss at the broker or a restore of the voters, so they may have accepted it.
+    UNKNOWN = auto()
+    #: They have rejected it, or never seen it.
+    NONE = auto()
 
 
 class Ledger:
@@ -264,11 +277,12 @@ class Ledger:
         owned = not is_rejected_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
         if owned and self._has_room(address, message, label):
             return self._accept(key, kind, message, label)
-        if self._was_accepted(address, message, label, is_rejected_copy=is_rejected_copy):
+        earlier = self._earlier_verdict(address, message, label, is_rejected_copy=is_rejected_copy)
+        if earlier is not _Verdict.NONE:
             # It may already be confirmed, so it is retained regardless of any grant or quota.
-            return (
-                self._accept(key, kind, message, label) if owned else self._add(address, kind, message, label)
-            )
+            if owned:
+                return self._accept(key, kind, message, label)
+            return self._add(address, kind, message, label, is_cut_off=earlier is _Verdict.UNKNOWN)
         if owned or kind != "s":
             return False
         if is_rejected_copy:
@@ -278,21 +292,30 @@ class Ledger:
         self._held.hold(key, message, label, self._place())
         return True
 
-    def _was_accepted(
+    def _earlier_verdict(
         self, address: str, message: StreamMessage, label: EntryLabel, *, is_rejected_copy: bool
-    ) -> bool:
-        """Whether an earlier ledger has accepted a message, perhaps under a grant that this one lacks."""
+    ) -> _Verdict:
+        def is_covered(cut_offs: list[CutOff]) -> bool:
+            return any(
+                own.covers(message.stream_offset, is_rejected_copy=is_rejected_copy) for own in cut_offs
+            )
+
+        if is_covered(self._cut_offs.of(address, label.writer)):
+            return _Verdict.NONE
+        usage = self.usage(address)
+        if not is_covered(after_last_entry(usage, label.writer)):
+            return _Verdict.ACCEPTED
+        run, number, time_ns = usage.earlier_labels.get(label.writer, (0, 0, 0))
+        # A time in the future is that of a clock which has been corrected since.
+        is_old = message.time_ns <= time_ns or message.time_ns // 10**6 > self._broker_ms() + FUTURE_MS
+        if is_old and (label.run, label.number) <= (run, number):
+            return _Verdict.ACCEPTED
         # A writer with a ticket lacks a record only if the control log was restored from an older copy.
         is_forgotten = (
             self._catalog.writer(address, label.writer) is None
             and self._times.stored_ms(message.time_ns) < self._opened_ms
         )
-        if is_forgotten or message.time_ns <= self.head.cleaned_ns:
-            cut_offs = self._cut_offs.of(address, label.writer)
-        else:
-            cut_offs = self.cut_offs(address, label.writer)
-        at = message.stream_offset
-        return not any(cut_off.covers(at, is_rejected_copy=is_rejected_copy) for cut_off in cut_offs)
+        return _Verdict.UNKNOWN if is_forgotten or message.time_ns <= self.head.cleaned_ns else _Verdict.NONE
 
     def cut_offs(self, address: str, writer: bytes) -> list[CutOff]:
         """Return cut-offs that cover the entries of a writer up to `counted` that were not accepted."""
@@ -303,9 +326,6 @@ class Ledger:
         self._foreign.add(message.seq, message.subject)
         if label is not None:
             self.positions.record_rejection(label.writer, message.seq)
-        elif LABEL_HEADER in message.headers:
-            # A writer may not have noticed that its route was purged.
-            self.positions.begin_epoch()
 
     def _reject_held(self, address: str, entry: HeldEntry) -> None:
         if address in self.routes:
@@ -323,11 +343,20 @@ class Ledger:
         return message.seq <= self.usage(address).last_seq or self.quotas.admit(node, size_of(message))
 
     def _add(
-        self, address: str, kind: str, message: StreamMessage, label: EntryLabel, more_bytes: int = 0
+        self,
+        address: str,
+        kind: str,
+        message: StreamMessage,
+        label: EntryLabel,
+        more_bytes: int = 0,
+        *,
+        is_cut_off: bool = False,
     ) -> bool:
         """Add a message to the usage of its route, unless that has it.
 
         Return False if it is a copy of an earlier one.
+
+        :param is_cut_off: whether readers must reject it, unless its writer owns the route again
         """
         usage = self.usage(address)
         if message.seq <= usage.last_seq:
@@ -350,7 +379,7 @@ class Ledger:
         payer = label.writer
         if is_from_voter:
             payer = next(reversed(usage.retired or usage.last_entries), payer)
-        elif kind == "s":
+        elif kind == "s" and not is_cut_off:
             usage.last_entries[label.writer] = message.stream_offset
             self._cut_offs.end(address, label.writer)
             if events and not message.is_refilled:
@@ -494,6 +523,8 @@ class Ledger:
         self._cut_offs.forget(address)
         await self._catalog.remove(address)
         del self.routes[address]
+        # The next entries of its writers have no valid label, until they notice the removal.
+        self.positions.begin_epoch()
         self._usages.forget(address)
         self._addresses.pop(address, None)
 
@@ -513,6 +544,11 @@ class Ledger:
             if self._stream.is_clustered:
                 await self._observe()
             self.positions.advance(saved_seq)
+
+    def may_have_reused(self, address: str, writer: bytes, entry: StreamOffset) -> bool:
+        """Whether an entry is newer than the last one of its writer, but has no higher number."""
+        last = self.usage(address).last_entries.get(writer) if address in self.routes else None
+        return last is not None and entry.seq <= last.seq and entry.time_ns > last.time_ns
 
     async def has_entry(self, address: str, writer: bytes, seq: int, digest: bytes) -> bool:
         """Return `EntryState.is_stored`."""
