@@ -407,7 +407,9 @@ class Attacker:
 
         async def send() -> None:
             for message in self._records.draw(MESSAGES):
-                link.end._endpoint._connection.send(message, link.end._now())
+                # No sender can encrypt a message that is larger than a packet.
+                with contextlib.suppress(ValueError):
+                    link.end._endpoint._connection.send(message, link.end._now())
             link.end.wake()
 
         calls = [call for call, _ in link.exchange._served.values()]
