@@ -116,7 +116,7 @@ async def test_an_outbox_that_needs_room_keeps_the_rows_that_no_voter_has_confir
 async def test_a_nearly_full_outbox_refills_events_that_are_lost_as_soon_as_they_are_confirmed(
     simulated_mesh: SimulatedMesh, idle_s: float
 ) -> None:
-    """It asks for attestations early, but the voter notices a loss only after it has saved them.
+    """It asks for confirmations early, but the voter notices a loss only after it has saved its count.
 
     The idle times put the events at different times between two checkpoints of the voter.
     """
