@@ -19,8 +19,11 @@ from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.node import Node
 from meshfold_mesh.node.startup import ALONE_S
+from meshfold_mesh.protocol.elections import GROUP_LEADER, GroupName
 from meshfold_mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, PutInvite, RetireMember
+from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.transport.broker import EmbeddedServer
 
 pytestmark = pytest.mark.slow
@@ -91,6 +94,21 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(
                 else:
                     # The server did not know yet, and has thrown it out during its start.
                     await machines.stop("guest")
+
+
+@pytest.mark.parametrize("voters", [NAMES[:1], NAMES], ids=["one voter", "three voters"])
+async def test_a_command_that_the_server_disconnects_says_that_its_node_was_retired(
+    tmp_path: Path, voters: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with founded(tmp_path, *voters) as machines, machines.operator() as operator:
+        await machines.join("guest")
+        await machines.stop("guest")
+        with pytest.raises(GrantDenied, match="it was retired"):
+            async with Node("guest", machines.context("guest"), quiet=True) as guest:
+                await parts_of(operator).voter_client.ask(MEMBER_RETIRE, RetireMember("guest"), WAIT_S)
+                await until(lambda: not parts_of(guest).connection.transport.connected)
+                monkeypatch.setattr("meshfold_mesh.rpc.voter_client.ASK_S_MAX", 0.1)
+                await parts_of(guest).voter_client.ask(GROUP_LEADER, GroupName(GROUP))
 
 
 def test_carried_folders_are_made_once_and_each_has_its_own_issuer(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from meshfold_core.concurrency.scope import error_text
-from meshfold_core.errors import WiringError
+from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.kernel import set_device_host
 from meshfold_core.model.clocks import SystemClock
@@ -209,18 +209,31 @@ class NodeLifecycle:
             )
             self._session = session
             session.me.shutdown.owner = current_caller()
-            is_command = self._quiet or not self._stays
-            await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=is_command)
+            await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=self._is_command)
             if self.replica is not None:
                 self.replica.start(session)
             self._start_devices(session)
             self._start_declarations(session)
         except BaseException as error:
-            await self._close(type(error))
+            try:
+                await self._check_login(error)
+            finally:
+                await self._close(type(error))
             raise
         if self._thread is not None:
             scope.continue_in_main_thread()
         self._started = True
+
+    @property
+    def _is_command(self) -> bool:
+        """Whether the node is useless without its mesh."""
+        return self._quiet or not self._stays
+
+    async def _check_login(self, error: BaseException | None) -> None:
+        """Raise `GrantDenied` if a command got no response because its login was revoked."""
+        is_transient = isinstance(error, MeshfoldError) and error.retryable
+        if is_transient and self._is_command and self._session is not None:
+            await self._session.connection.transport.check_login()
 
     def start_in_thread(self) -> None:
         """Run `start` in the event loop of a new thread, and wait for it."""
@@ -256,7 +269,10 @@ class NodeLifecycle:
     async def stop(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
         """Shut down at the end of an `async with` block. A forked child leaves the parent's node alone."""
         if os.getpid() == self._pid:
-            await self._leave(kind, self._failure_of(error))
+            try:
+                await self._check_login(error)
+            finally:
+                await self._leave(kind, self._failure_of(error))
 
     def stop_in_thread(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
         """Shut down at the end of a plain `with` block, and wait for the node's thread."""

@@ -380,7 +380,7 @@ class HardenedClient(Client):
         :raises TransportClosed: if the client is closed
         """
         if self.is_closed:
-            raise TransportClosed("the connection is closed", because="closed")
+            raise TransportClosed("the connection is closed", because="lost")
         subscription = await self.subscribe(subject)
         self._handlers[_sid(subscription)] = handler
         return subscription

@@ -319,7 +319,7 @@ class NatsConnection:
                 timer.cancel()
                 del self.requests_out[reply]
         elif self.client.is_closed:
-            raise TransportClosed(f"request on {subject}: the connection is closed", because="closed")
+            raise TransportClosed(f"request on {subject}: the connection is closed", because="lost")
         if answer is None or (not answer.data and answer.headers.get("Status") == NO_RESPONDERS):
             raise TransportTimeout(
                 f"no answer on {subject} within {round(timeout_s, 2):g} s",
@@ -362,7 +362,7 @@ class NatsConnection:
         :raises TransportTimeout: if the server does not respond
         """
         if self.client.is_closed:
-            raise TransportClosed("the connection is closed", because="closed")
+            raise TransportClosed("the connection is closed", because="lost")
         answered = asyncio.get_running_loop().create_future()
         with contextlib.suppress(TimeoutError, errors.Error, OSError):
             self.client.ping(answered)

@@ -388,6 +388,15 @@ class NatsTransport:
             self._scope.spawn("closing the old connection", self._retire(old))
         self._emit("connected", "login renewed")
 
+    async def check_login(self) -> None:
+        """If the connection was lost, find out whether the server still accepts a login.
+
+        :raises GrantDenied: if it accepts none, because the node was retired
+        """
+        if self._connection is not None and not self.connected:
+            with contextlib.suppress(TransportClosed, TransportTimeout, ConfigError):
+                await (await self._open()).abandon()
+
     async def _move(self, old: NatsConnection | None, fresh: NatsConnection) -> None:
         moving = [subscription for subscription in self._subscriptions if subscription.open]
         try:
