@@ -269,7 +269,7 @@ def kept_out(answer: subprocess.CompletedProcess[str]) -> None:
     and by the NATS server after its login was revoked there.
     """
     assert answer.returncode == 3, answer.stderr
-    assert "grant" in answer.stderr or "it was retired" in answer.stderr
+    assert "grant" in answer.stderr or "was retired" in answer.stderr, answer.stderr
     assert answer.stdout == ""
 
 
