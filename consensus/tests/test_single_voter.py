@@ -8,6 +8,8 @@ import shutil
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError, StoreDamaged, TooLarge
@@ -15,6 +17,7 @@ from meshfold.core.ports import Versioned
 from meshfold_consensus.commands import Command, Op
 from meshfold_consensus.disk import OsDisk
 from meshfold_consensus.hard_state import SLOT_BYTES
+from meshfold_consensus.key_value_store import Index, KeyValueStore
 from meshfold_consensus.log_store import LogStore, Owner
 from meshfold_consensus.repair import discard_damage
 from meshfold_consensus.wal import Entry, Kind, encode_entry, scan
@@ -215,3 +218,34 @@ async def test_a_log_that_ever_named_another_member_cannot_be_cut(tmp_path: Path
     await log.close()
     with pytest.raises(ConfigError, match="one of several voters"):
         discard_damage(tmp_path, alone)
+
+
+async def test_many_values_share_entries_and_no_page_of_changes_divides_one(tmp_path: Path) -> None:
+    log = await opened(tmp_path)
+    values = {f"{number:03}": bytes([number]) * 4000 for number in range(200)}
+    await log.put_many("usage/", values)
+    await log.close()
+    log = await opened(tmp_path)
+    saved = await log.snapshot("usage/")
+    assert {key.removeprefix("usage/"): own.value for key, own in saved.items()} == values
+    assert len({own.version for own in saved.values()}) == 4
+    keys: list[str] = []
+    after = 0
+    while after < log.state.applied:
+        changes, after = log.state.changes("usage/", after, 10)
+        keys += (change.key for change in changes)
+    assert keys == list(saved)
+    await log.close()
+
+
+@given(st.lists(st.tuples(st.sampled_from(["a/1", "a/2", "a/3", "b/1"]), st.none() | st.binary(max_size=3))))
+def test_an_index_finds_what_a_scan_finds(writes: list[tuple[str, bytes | None]]) -> None:
+    by_byte = Index("a/", lambda _, value: value)
+    state = KeyValueStore()
+    for index, (key, value) in enumerate(writes, 1):
+        state.apply(index, Command(Op.DELETE, key) if value is None else Command(Op.PUT, key, value))
+        if index == 4:
+            state.load(state.dump(1))
+        for byte in {byte for _, written in writes for byte in written or b""}:
+            scanned = {key: own for key, own in state.snapshot("a/").items() if byte in own.value}
+            assert state.find(by_byte, byte) == scanned

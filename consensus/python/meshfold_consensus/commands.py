@@ -2,7 +2,10 @@
 
 The layout of a command, with sizes in bytes:
 
-    op 1 (1 put, 2 delete, 3 compare and set) | id length 1 | key length 2 | version 8 | id | key | value
+    op 1 | id length 1 | key length 2 | version 8 | id | key | value
+
+The op is 1 put, 2 delete, 3 compare and set, or 4 put many. For the last, the key is a prefix, and the value
+is a MessagePack map from the rest of each key to its value.
 
 All retries of a command have the same id. A command that was already applied is not applied again, and
 returns its original result.
@@ -11,11 +14,13 @@ returns its original result.
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
 from meshfold_core.errors import TooLarge, WiringError
+from meshfold_core.record_codec import Codec
 
 __all__ = ("ENTRY_BYTES_MAX", "KEY_BYTES_MAX", "Command", "Op")
 
@@ -24,6 +29,7 @@ ID_BYTES_MAX: Final = 32
 #: Maximum size of the key and the value of one entry together.
 ENTRY_BYTES_MAX: Final = 1024 * 1024 - 4096
 _HEAD: Final = struct.Struct(">BBHQ")
+_VALUES: Final = Codec("control.values", dict[str, bytes], since=4)
 
 
 class Op(IntEnum):
@@ -32,6 +38,7 @@ class Op(IntEnum):
     PUT = 1
     DELETE = 2
     COMPARE_AND_SET = 3
+    PUT_MANY = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +53,17 @@ class Command:
     value: bytes = b""
     version: int = 0
     id: bytes = b""
+
+    @classmethod
+    def put_many(cls, prefix: str, values: Mapping[str, bytes]) -> Command:
+        """Return the command that writes several keys with one prefix. `values` has the rest of each key."""
+        return cls(Op.PUT_MANY, prefix, _VALUES.encode(dict(values)))
+
+    def changes(self) -> Mapping[str, bytes | None]:
+        """Return the new value of each key, or None for a key that is deleted."""
+        if self.op == Op.PUT_MANY:
+            return {self.key + rest: value for rest, value in _VALUES.decode(self.value).items()}
+        return {self.key: None if self.op == Op.DELETE else self.value}
 
     def check(self) -> None:
         """Check that the command fits into an entry.

@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from contextlib import AbstractContextManager
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -24,7 +24,7 @@ from meshfold_core.errors import StoreDamaged
 from meshfold_core.ports.control_log import Change, Versioned
 from meshfold_core.record_codec import Codec
 
-__all__ = ("KeyValueStore",)
+__all__ = ("Index", "KeyValueStore")
 
 #: How many changes, and how many bytes of them, are kept for watches.
 #: A watch that lags further receives the current values first.
@@ -40,6 +40,14 @@ class _State(msgspec.Struct, array_like=True):
 _STATE: Final = Codec("control.snapshot", _State)
 
 
+class Index(NamedTuple):
+    """A secondary index of the records below a prefix. See `KeyValueStore.find`."""
+
+    prefix: str
+    #: returns the terms of a record, given its key and its value. It must not raise
+    terms_of: Callable[[str, bytes], Iterable[Hashable]]
+
+
 class KeyValueStore:
     """Versioned values by key, with the recent changes and the ids of recent commands."""
 
@@ -50,6 +58,8 @@ class KeyValueStore:
         self.bytes = 0
         self.usage = StorageQuota()
         self._observers: list[tuple[str, Callable[[str, bytes, int], None]]] = []
+        #: by index and term: an ordered set of keys
+        self._indexes: dict[Index, dict[Hashable, dict[str, None]]] = {}
         #: index of the last entry applied
         self.applied = 0
         self._commands = AppliedCommands()
@@ -97,10 +107,8 @@ class KeyValueStore:
             return before
         if not self.precondition_holds(command):
             return None
-        if command.op == Op.DELETE:
-            self._set(index, command.key, None)
-        else:
-            self._set(index, command.key, command.value)
+        for key, value in command.changes().items():
+            self._set(index, key, value)
         if command.id:
             self._commands.add(command.id, index)
         return index
@@ -141,34 +149,71 @@ class KeyValueStore:
         for key, known in self.snapshot(prefix).items():
             count(key, known.value, 1)
 
-    def snapshot(self, prefix: str) -> dict[str, Versioned]:
-        """Return all keys that begin with `prefix`, sorted by key."""
-        keys = self._sorted_keys
-        start = bisect_left(keys, prefix)
-        end = bisect_right(keys, prefix, start, key=lambda key: key[: len(prefix)])
-        return {key: self.values[key] for key in keys[start:end]}
+    def add_index(self, index: Index) -> None:
+        """Maintain an index from now on. Idempotent. It takes time in proportion to the existing records."""
+        if index in self._indexes:
+            return
+        keys_by_term = self._indexes[index] = {}
+
+        def update(key: str, value: bytes, times: int) -> None:
+            for term in set(index.terms_of(key, value)):
+                keys = keys_by_term.setdefault(term, {})
+                if times > 0:
+                    keys[key] = None
+                else:
+                    del keys[key]
+                    if not keys:
+                        del keys_by_term[term]
+
+        self.observe(index.prefix, update)
+
+    def find(self, index: Index, *terms: Hashable) -> dict[str, Versioned]:
+        """Return the records that have any of some terms, sorted by key. The index is added if necessary."""
+        self.add_index(index)
+        keys = {key for term in terms for key in self._indexes[index].get(term, ())}
+        return {key: self.values[key] for key in sorted(keys)}
+
+    def _range(self, prefix: str) -> tuple[int, int]:
+        start = bisect_left(self._sorted_keys, prefix)
+        return start, bisect_right(self._sorted_keys, prefix, start, key=lambda key: key[: len(prefix)])
+
+    def count(self, prefix: str) -> int:
+        """Return how many keys begin with `prefix`."""
+        start, end = self._range(prefix)
+        return end - start
+
+    def snapshot(self, prefix: str, *, after: str = "", limit: int | None = None) -> dict[str, Versioned]:
+        """Return the keys that begin with `prefix`, sorted by key.
+
+        :param after: return only greater keys
+        :param limit: return at most so many
+        """
+        start, end = self._range(prefix)
+        if after:
+            start = bisect_right(self._sorted_keys, after, start, end)
+        return {key: self.values[key] for key in self._sorted_keys[start:end][:limit]}
 
     def changes(self, prefix: str, after: int, limit: int) -> tuple[list[Change], int]:
-        """Return up to `limit` changes after the index `after`, and the last index that they cover."""
+        """Return the next changes after the index `after`, and the last index that they cover.
+
+        They are at most `limit`, unless the last of those shares its index with further ones.
+        """
+        following: Iterable[Change]
         if after < self._forgotten:
+            end = self._forgotten
             known = sorted((value.version, key, value.value) for key, value in self.snapshot(prefix).items())
-            changes = [
-                Change(version, key, value)
-                for version, key, value in known
-                if after < version <= self._forgotten
-            ]
-            more = len(changes) > limit
-            return changes[:limit], changes[limit - 1].index if more else self._forgotten
-        changes = []
-        for at in range(
-            bisect_right(self._history, after, key=lambda change: change.index), len(self._history)
-        ):
-            change = self._history[at]
+            following = (Change(*change) for change in known if after < change[0] <= end)
+        else:
+            end = self.applied
+            start = bisect_right(self._history, after, key=lambda change: change.index)
+            following = (self._history[at] for at in range(start, len(self._history)))
+        changes: list[Change] = []
+        for change in following:
+            if len(changes) >= limit and change.index != changes[-1].index:
+                return changes, changes[-1].index
             if change.key.startswith(prefix):
                 changes.append(change)
-                if len(changes) == limit:
-                    return changes, change.index
-        return changes, self.applied
+        return changes, end
 
     async def grown(self, after: int) -> None:
         """Wait until an entry with an index above `after` is applied, or the log is closed."""
@@ -191,7 +236,7 @@ class KeyValueStore:
 
     def dump(self, term: int) -> Snapshot:
         """Return the current state as a snapshot."""
-        values = [(key, value.version, value.value) for key, value in sorted(self.values.items())]
+        values = [(key, (known := self.values[key]).version, known.value) for key in self._sorted_keys]
         state = _STATE.encode(_State(values, self._commands.dump()))
         return Snapshot(self.applied, term, state)
 

@@ -52,6 +52,8 @@ WAITING_MAX: Final = 1024
 #: How long a command or a read waits for a majority before it fails with `NoQuorum`.
 WAIT_S: Final = 5.0
 COMPACT_BYTES: Final = 4 * 1024 * 1024
+#: The size of the keys and values that `put_many` joins in one entry.
+BATCH_BYTES: Final = 256 * 1024
 RETRY_S: Final = 0.02
 #: When the leader is gone, the first voter waits this long before it requests votes, so that the others can
 #: detect the failure too. Each further voter waits `TURN_S` longer, which avoids a split vote.
@@ -606,6 +608,25 @@ class RaftLog:
         index = await self.submit(Command(Op.PUT, key, value))
         assert index is not None
         return index
+
+    async def put_many(self, prefix: str, values: Mapping[str, bytes]) -> None:
+        """Write records of the mesh in as few entries as possible. Raises the same errors as `submit`.
+
+        They are durable on return. After an error, some of them may have been written.
+
+        :param values: by the rest of each key after `prefix`
+        """
+        batch: dict[str, bytes] = {}
+        size_bytes = 0
+        for rest, value in values.items():
+            if batch and size_bytes + len(rest) + len(value) > BATCH_BYTES:
+                await self.submit(Command.put_many(prefix, batch))
+                batch = {}
+                size_bytes = 0
+            batch[rest] = value
+            size_bytes += len(rest) + len(value)
+        if batch:
+            await self.submit(Command.put_many(prefix, batch))
 
     async def delete(self, key: str) -> int:
         """Remove a key and return the log index. Raises the same errors as `submit`."""
