@@ -2,9 +2,9 @@
 
 import pytest
 
-from mesh.tests.support.mesh_fixtures import mesh, patient_starts, relay, three
+from mesh.tests.support.mesh_fixtures import fast_rate, mesh, patient_starts, relay, three
 
-__all__ = ("mesh", "patient_starts", "relay", "three")
+__all__ = ("fast_rate", "mesh", "patient_starts", "relay", "three")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -14,7 +14,7 @@ import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.node.apps.runner import App
 from meshfold_mesh.protocol.partition import Partition
-from meshfold_mesh.voter.store import handlers
+from meshfold_mesh.voter.store import consumer_creator
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +65,7 @@ async def test_each_worker_downloads_only_its_devices(
 ) -> None:
     mesh = simulated_mesh
     if not is_filtered:
-        monkeypatch.setattr(handlers, "SUBJECTS_MAX", 0)
+        monkeypatch.setattr(consumer_creator, "SUBJECTS_MAX", 0)
     blobs = mf.route("{truck}/engine/fuel", bytes, retention="30d")
     seen: list[tuple[str, str | None]] = []
 

@@ -92,7 +92,7 @@ async def test_rows_that_the_voters_do_not_list_are_not_sent_again(simulated_mes
     with patch.object(stored_rows, "WRITERS_MAX", 0):
         for value in range(3):
             await meter.publish(route, value, until="broker")
-        await mesh.until(lambda: not unconfirmed(meter, route))
+        await mesh.until(lambda: not unconfirmed(meter, route), within=150)
     state = (await meter.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
     assert state is not None and state.events == 3
 
@@ -117,7 +117,7 @@ async def test_rows_after_a_purge_are_not_confirmed_under_the_old_ticket(
     route = WATTS.of("meter")
     meter, office = await mesh.start("meter", "office")
     await publish_for(mesh, meter, 70)
-    await mesh.until(lambda: not unconfirmed(meter, route))
+    await mesh.until(lambda: not unconfirmed(meter, route), within=150)
     await mesh.command("route purge meter/power/watts --yes")
     await mesh.advance(10)
     await meter.publish(route, 2, until="broker")

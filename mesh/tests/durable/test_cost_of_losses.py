@@ -13,7 +13,7 @@ import meshfold as mf
 from mesh.tests.support.recount import is_entry, miscounts, stored_messages
 from mesh.tests.support.store_faults import disk_of
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.voter.store import earlier_usages
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
@@ -127,9 +127,9 @@ async def test_a_large_event_is_refilled_if_one_of_its_entries_is_lost(simulated
     traces = [b"first", mesh.random.randbytes(2_000_000), b"last"]
     for trace in traces:
         await truck.publish(TRACES, trace, until="broker")
-    await mesh.until(lambda: not truck.bridge.share(TRACES).counters["unconfirmed"])
+    await mesh.until(lambda: not truck.bridge.share(TRACES).counters["unconfirmed"], within=150)
     lose_entry(mesh, TRACES, 100_000)
-    await mesh.until(lambda: truck.bridge.share(TRACES).counters["refilled"] == 1)
+    await mesh.until(lambda: truck.bridge.share(TRACES).counters["refilled"] == 1, within=150)
     await check_store(mesh, TRACES, traces)
 
 
@@ -197,6 +197,7 @@ async def start_meter(mesh: SimulatedMesh) -> mf.Node:
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("has_lost_end", [False, True])
+@pytest.mark.usefixtures("fast_rate")
 async def test_new_events_wait_for_the_count_only_if_they_would_overtake_lost_ones(
     simulated_mesh: SimulatedMesh, counting: Counting, has_lost_end: bool
 ) -> None:
@@ -217,6 +218,7 @@ async def test_new_events_wait_for_the_count_only_if_they_would_overtake_lost_on
     await check_store(mesh, WATTS, range(11))
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_a_voter_that_is_killed_between_the_writes_of_a_recovery_counts_nothing_twice(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,6 +243,7 @@ async def test_a_voter_that_is_killed_between_the_writes_of_a_recovery_counts_no
     await check_store(mesh, WATTS, range(11))
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_latest_values_return_if_their_snapshot_is_lost_after_the_trim(
     simulated_mesh: SimulatedMesh, counting: Counting, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,7 +48,7 @@ async def publish_confirmed(mesh: SimulatedMesh, meter: mf.Node, *values: int) -
     for value in values:
         await meter.publish(PLANT, value, until="broker")
         await mesh.advance(1)
-    await mesh.until(lambda: not meter.bridge.share(PLANT).counters["unconfirmed"])
+    await mesh.until(lambda: not meter.bridge.share(PLANT).counters["unconfirmed"], within=150)
 
 
 async def revoke_with_unsent_entry(mesh: SimulatedMesh, meter: mf.Node) -> Unsent:

@@ -48,7 +48,6 @@ from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh.durable import Retention
-from meshfold_mesh.durable.client import entry_reader
 from meshfold_mesh.durable.entry import LABEL_HEADER, EntryHeader, EntryLabel, pack
 from meshfold_mesh.durable.writing import outgoing, sealing_queue, writer
 from meshfold_mesh.node.local_mesh import LocalMesh
@@ -430,6 +429,7 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
         assert {one.key: one.value for one in events} == dict.fromkeys(keys, 19) | {"old": -1, keys[0]: 99}
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_any_voter_keeps_the_store_and_one_alone_serves_readers(three: LocalMesh) -> None:
     voters = Voters(three)
     await voters.start(*NAMES)
@@ -624,7 +624,7 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
         shared = edge.bridge.share(COUNTS)
         for number in range(6):
             await store(edge, shared, [number])
-        monkeypatch.setattr(entry_reader, "QUEUE_BYTES_MAX", 1000)
+        monkeypatch.setattr("meshfold_mesh.durable.client.consumer_buffer.QUEUE_BYTES_MAX", 1000)
         async with parts_of(hub).store.routes.log.follow([COUNTS]) as log_reader, asyncio.timeout(WAIT_S):
             await log_reader.entries.open()
             await eventually(lambda: vars(log_reader.entries)["_consumer"].broken)

@@ -34,7 +34,7 @@ from mesh.tests.support.waiting import WAIT_S
 from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh.durable import Retention
-from meshfold_mesh.durable.client.entry_reader import WINDOW_MESSAGES
+from meshfold_mesh.durable.client.consumer_buffer import WINDOW_MESSAGES
 from meshfold_mesh.durable.entry import LABEL_HEADER, EntryLabel
 from meshfold_mesh.durable.writing import outgoing, writer
 from meshfold_mesh.node.local_mesh import LocalMesh

@@ -62,6 +62,7 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
 
 
 @pytest.mark.mesh(rules=READER.format(more=""))
+@pytest.mark.usefixtures("fast_rate")
 async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
     simulated_mesh: SimulatedMesh,
 ) -> None:

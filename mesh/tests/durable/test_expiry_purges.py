@@ -83,6 +83,7 @@ async def test_all_subjects_expire_without_a_wildcard_and_a_new_leader_repeats_n
     assert not purges.filters
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_a_failing_purge_delays_no_confirmation_and_the_next_leader_completes_it(
     simulated_mesh: SimulatedMesh, purges: Purges
 ) -> None:

@@ -162,6 +162,7 @@ async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated
     assert not (await mesh.status()).problems
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_a_node_that_ignores_its_quota_loses_only_what_was_not_confirmed(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -217,6 +218,7 @@ async def test_padding_repeated_headers_and_long_subjects_are_charged(simulated_
     assert (await usage_of(mesh)).used_bytes == stream.size_bytes
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_purge_and_retention_work_after_a_restart_on_a_fuller_disk(
     simulated_mesh: SimulatedMesh,
 ) -> None:

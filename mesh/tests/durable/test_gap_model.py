@@ -11,7 +11,7 @@ import pytest
 import meshfold as mf
 from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, EntryHeader
 from meshfold_mesh.durable.offset import RUNS_MAX, ReaderOffset, UnfinishedRange
 from meshfold_mesh.durable.position import ProducerPosition

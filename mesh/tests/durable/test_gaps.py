@@ -22,7 +22,8 @@ from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.durable import ReaderOffset
-from meshfold_mesh.durable.client.entry_reader import EntryReader, StreamMessage
+from meshfold_mesh.durable.client.entry_reader import EntryReader
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import pack, unpack
 from meshfold_mesh.member.config.find_mesh import find_mesh

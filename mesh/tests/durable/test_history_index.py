@@ -18,7 +18,7 @@ from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.mesh import Reply
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.durable import ranges
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.history import index
 from meshfold_mesh.durable.summary import BlockSummary, key_hash
 from meshfold_mesh.durable.writing import block_builder, indexer

@@ -110,6 +110,7 @@ async def test_shredded_rows_are_counted_and_not_read(simulated_mesh: SimulatedM
 
 
 @pytest.mark.parametrize("has_expired", [False, True])
+@pytest.mark.usefixtures("fast_rate")
 async def test_evicted_rows_come_from_the_broker_first_unless_they_have_expired(
     simulated_mesh: SimulatedMesh, has_expired: bool
 ) -> None:
@@ -192,6 +193,7 @@ async def test_the_output_of_a_consumer_is_read_and_sent_after_the_consumer_is_g
     assert [batch.payload for batch in await read(edge, log_reader)] == expected
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_since_placeholders_and_expired_rows_after_an_offline_restart(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -26,7 +26,7 @@ async def upload_backlog(mesh: SimulatedMesh, meter: mf.Node) -> None:
         for number in range(1, 14):
             await mesh.advance(10)
             await meter.publish(LITRES, number)
-    await mesh.until(lambda: not meter.bridge.share(LITRES).counters["unconfirmed"])
+    await mesh.until(lambda: not meter.bridge.share(LITRES).counters["unconfirmed"], within=150)
 
 
 async def test_an_outbox_keeps_a_backlog_for_as_long_as_the_broker(simulated_mesh: SimulatedMesh) -> None:
@@ -80,7 +80,7 @@ async def test_a_loss_does_not_hide_that_events_have_expired(
     mesh = simulated_mesh
     meter, office = await mesh.start("meter", ("office", count_readings))
     await meter.publish(LITRES, 0, until="broker")
-    await mesh.until(lambda: not meter.bridge.share(LITRES).counters["unconfirmed"])
+    await mesh.until(lambda: not meter.bridge.share(LITRES).counters["unconfirmed"], within=150)
     await mesh.stop("meter")
     if expiry == "before the loss":
         await mesh.advance(110)

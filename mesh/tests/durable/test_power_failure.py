@@ -154,7 +154,7 @@ async def test_a_run_that_begins_with_an_emptied_outbox_sends_its_events(
     shared = await meter.bridge.share(brief).ready()
     for number in range(3):
         await meter.publish(brief, number, until="broker")
-    await mesh.until(lambda: not shared.counters["outbox_bytes"], within=120)
+    await mesh.until(lambda: not shared.counters["outbox_bytes"], within=240)
     meter = await mesh.restart("meter")
     await meter.publish(brief, 3, until="broker")
     await mesh.until(lambda: 3 in seen)

@@ -61,6 +61,7 @@ async def test_a_producer_that_begins_to_wait_is_acknowledged(
     await asyncio.wait_for(processed, 1 + outage_s)
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_an_idle_node_shows_as_silent_within_10_s_and_only_if_it_is(
     simulated_mesh: SimulatedMesh,
 ) -> None:

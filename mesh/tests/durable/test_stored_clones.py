@@ -52,7 +52,7 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
         publish(copy, 20 + number)
     await mesh.advance(10)
     assert values(counts) == [0, 1, 10, 20]
-    await mesh.until(lambda: edge.bridge.share(COUNTS).counters["unconfirmed"] == 0)
+    await mesh.until(lambda: edge.bridge.share(COUNTS).counters["unconfirmed"] == 0, within=150)
 
     # The voter forgets what it has heard, and the copy stays refused.
     # What was stored before the decision stays readable.

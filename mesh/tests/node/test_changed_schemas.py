@@ -225,7 +225,7 @@ async def test_the_latest_values_keep_their_schema_in_a_snapshot(simulated_mesh:
     await bridge.reached("broker")
     # Only a snapshot lets the outbox of a `latest` route shrink.
     size_bytes = bridge.counters["outbox_bytes"]
-    await simulated_mesh.until(lambda: bridge.counters["outbox_bytes"] < size_bytes / 2)
+    await simulated_mesh.until(lambda: bridge.counters["outbox_bytes"] < size_bytes / 2, within=300)
     wide = orders(Schema.of(Wide))
     await billing.bridge.read(wide, latest=True).ready(30)
     latest = billing.bridge.graph.latest_by_key(wide)

@@ -30,7 +30,7 @@ async def last_words(hub: Node, node: Node) -> str:
     directory = parts_of(hub).trust.directory
     tag = bytes.fromhex(node.id)
     await until(lambda: (last := directory.last(tag)) is not None and (last.closing or last.failure))
-    return directory.failure(node.name)
+    return directory.failure(tag)
 
 
 async def test_an_error_that_leaves_the_block_is_a_failure_and_a_requested_end_is_not(

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from mesh.tests.support.failover import LEASE_S, worker
-from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.node_parts import parts_of, silent_at
 from mesh.tests.support.waiting import POLL_S, WAIT_S, until
 from meshfold.core import Graph, Route, Schema, route
 from meshfold.core.errors import WiringError
@@ -279,7 +279,7 @@ async def test_a_node_that_has_failed_ends_its_block_and_the_voter_says_why(
         await until_status_has(hub, "edge has failed and stopped: sending: Bug: no such key")
         assert "retire" not in await status_of(hub)
         async with mesh.node("edge"):
-            await until(lambda: not parts_of(hub).voter.silent_members())
+            await until(lambda: not silent_at(hub))
             assert "has failed" not in await status_of(hub)
 
 

@@ -157,7 +157,7 @@ async def test_members_are_found_while_the_leading_voter_has_a_wrong_clock(
         leader = voters.nodes[NAMES[0]]
         async with three.node("edge") as edge:
             set_clock(leader, 3600)
-            await until(lambda: not parts_of(leader).trust.directory.present())
+            await until(lambda: not any(parts_of(leader).trust.directory.present()))
             await until(lambda: bool(parts_of(leader).presence.clock_check.problem()))
             assert three.context is not None
             # Without heartbeats, this node does not notice that the leader is silent.

@@ -13,7 +13,7 @@ from meshfold.core.errors import GrantDenied, TooLarge, TransportTimeout, Wiring
 from meshfold.core.ports import Change
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, ResponseT
-from meshfold_mesh.protocol.control_log import LOG_USAGE, OwnerUsage, WatchLog
+from meshfold_mesh.protocol.control_log import LOG_SUBMIT, LOG_USAGE, LogCommand, OwnerUsage, WatchLog
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold_mesh.rpc import control_log
 from meshfold_mesh.voter import log_handlers
@@ -62,6 +62,13 @@ async def test_what_was_not_granted_is_refused_and_the_meshs_own_keys_are_not_fo
             with pytest.raises(WiringError):
                 await operator.control_log.put(key, b"x")
         assert any(key.startswith("grant/") for key in await operator.control_log.snapshot(""))
+
+
+async def test_a_member_cannot_write_many_keys_with_one_command(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        command = LogCommand(op="PUT_MANY", key="app/edge/", value=b"no map", version=0, id=bytes(8))
+        with pytest.raises(WiringError, match="no operation"):
+            await parts_of(edge).voter_client.ask(LOG_SUBMIT, command)
 
 
 async def test_a_change_whose_answer_was_lost_is_applied_once(

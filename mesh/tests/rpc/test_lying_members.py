@@ -21,10 +21,10 @@ from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold.mesh import Node
 from meshfold_mesh.member.enrolment.member_folder import MemberFolder
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.grants import GRANT_LIST, GrantRevocation
 from meshfold_mesh.protocol.node_queries import EXPLAIN, ExplainQuery
+from meshfold_mesh.protocol.paging import PageQuery
 from meshfold_mesh.protocol.records import Heartbeat
 from meshfold_mesh.protocol.report import REPORT, ReportQuery, VoterReport
 from meshfold_security import Identity
@@ -176,10 +176,10 @@ async def test_a_heartbeat_with_impossible_claims_is_refused_and_counted(
 
 async def test_grants_are_listed_to_their_holder_and_to_administrators(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        mine = (await edge.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
+        mine = (await edge.admin.query(GRANT_LIST, PageQuery(), node="hub")).grants
         assert {row.subject for row in mine} == {"edge"}
         everyone = {
-            row.subject for row in (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
+            row.subject for row in (await operator.admin.query(GRANT_LIST, PageQuery(), node="hub")).grants
         }
         assert everyone >= {"edge", "hub", "operator"}
         with pytest.raises(GrantDenied, match="see what hub may do"):

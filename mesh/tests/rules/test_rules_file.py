@@ -121,6 +121,7 @@ def test_many_permissions_are_divided_among_grants_that_can_be_signed_whatever_t
         ('[roles.a]\nruns = ["Alarm"]', 2, "not a valid name"),
         ('[roles.a]\nuntil = "2027-03-01"', 2, "a date without quotes"),
         ('[roles.a]\nstore = "much"', 2, "not a size"),
+        ('[roles.a]\nreporting_rate = "low"', 2, "can only be"),
         ("[roles.a]\nreads_since = 2026-01-01", 2, "this role has none"),
         ('[roles.panel]\n[nodes]\npanels = ["p"]', 3, "did you mean panel"),
         ('[roles.a]\n[nodes]\na = ["consumers"]', 3, "cannot be named"),

@@ -176,6 +176,7 @@ async def test_a_forwarded_copy_has_the_retention_of_its_route_and_not_that_of_t
     assert await declaration(office, LOG) == ("at_least_once", Retention(YEAR_S))
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_the_history_of_a_latest_route_expires_and_its_values_stay(
     simulated_mesh: SimulatedMesh,
 ) -> None:

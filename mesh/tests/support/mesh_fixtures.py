@@ -32,11 +32,22 @@ def _running(request: pytest.FixtureRequest, voters: Sequence[str]) -> Iterator[
 
 @pytest.fixture(autouse=True)
 def patient_starts(request: pytest.FixtureRequest) -> Iterator[None]:
-    """In real time, a busy machine must not make a node start without its mesh."""
+    """In real time, a busy machine must not make a node start without its mesh. `fast_rate` applies, too."""
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.get_closest_marker("in_simulation"):
             patch.setattr("meshfold_mesh.node.startup.ALONE_S", WAIT_S)
+            _keep_fast_rate(patch)
         yield
+
+
+@pytest.fixture
+def fast_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Writers without an `offline_max` keep the fast reporting rate, so their confirmations are prompt."""
+    _keep_fast_rate(monkeypatch)
+
+
+def _keep_fast_rate(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("meshfold_mesh.node.session.Session._only_writes", lambda _: False)
 
 
 @pytest.fixture

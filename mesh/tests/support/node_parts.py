@@ -7,7 +7,7 @@ from meshfold_mesh.node.session import Session
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.voter_services import VoterServices
 
-__all__ = ("control_of", "parts_of", "services_of")
+__all__ = ("control_of", "parts_of", "services_of", "silent_at")
 
 
 def parts_of(node: Node) -> Session:
@@ -25,3 +25,8 @@ def services_of(voter: Node) -> VoterServices:
 def control_of(voter: Node) -> Control:
     """Return the control log of a node that is a voter."""
     return services_of(voter).control
+
+
+def silent_at(voter: Node) -> list[str]:
+    """The names of the members that a voter no longer hears."""
+    return [member.name for member in parts_of(voter).voter.silent_members()]

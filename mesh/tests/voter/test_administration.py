@@ -32,7 +32,13 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.control_log import LOG_GET, LOG_USAGE, LogKey
 from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
-from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE, GRANT_SHOW, RevokeGrant, ShowGrant
+from meshfold_mesh.protocol.grants import (
+    GRANT_LIST,
+    GRANT_REVOKE,
+    GRANT_SHOW,
+    RevokeGrant,
+    ShowGrant,
+)
 from meshfold_mesh.protocol.keys import KEY_LIST, KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
 from meshfold_mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
 from meshfold_mesh.protocol.members import (
@@ -53,6 +59,7 @@ from meshfold_mesh.protocol.node_queries import (
     GraphQueryRequest,
     LatestQuery,
 )
+from meshfold_mesh.protocol.paging import PageQuery
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security import GrantStore
@@ -99,7 +106,7 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
             for query, args in asked:
                 with pytest.raises(GrantDenied, match="KEY_ADMIN"):
                     await parts_of(gate).requester.ask(parts_of(hub).me.identity, query, args, WAIT_S)
-            seen = await gate.admin.query(GRANT_LIST, NOTHING, node="hub")
+            seen = await gate.admin.query(GRANT_LIST, PageQuery(), node="hub")
             assert {row.id for row in seen.grants} == {own, admin}
             await gate.admin.query(KEY_ROTATE, RotateKey(LINE.address), node="hub")
             await gate.admin.query(GRANT_REVOKE, RevokeGrant(own), node="hub")

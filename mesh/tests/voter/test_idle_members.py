@@ -15,7 +15,7 @@ from meshfold_testing.machine.scheduler import current
 
 KWH = mf.route("{device}/power/kwh", int, retention="7d")
 RULES = """
-roles.device = { offline_max = "30d", publishes = ["{self}/power/kwh"] }
+roles.device = { publishes = ["{self}/power/kwh"] }
 nodes.device = ["device-*"]
 """
 DEVICES = 6
@@ -23,7 +23,7 @@ MINUTES = 2
 #: For each device and minute. A job that visits every member once a second needs about 1,000.
 LINES_MAX = 2400
 
-pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES, grace="30d")]
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 
 
 async def lines_of_leader(mesh: SimulatedMesh) -> Counter[str]:

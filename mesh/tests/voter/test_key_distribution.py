@@ -136,7 +136,8 @@ async def test_a_voter_never_scans_the_grants_of_all_members_in_one_turn(
         call = asyncio.run_coroutine_threadsafe(most_in_one_turn(*scan), session.scope.loop)
         await mesh.until(call.done)
         most.append(call.result())
-    assert most == [1] * len(scans)
+    # Those that use an index visit none.
+    assert max(most) == 1
 
 
 @pytest.mark.slow

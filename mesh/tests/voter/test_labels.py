@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import LABEL_HEADER, ROWS_NUMBER_MAX, EntryLabel, EntryRows, ticket_for
 from meshfold_mesh.protocol.store import Retention
 from meshfold_mesh.voter.store.labels import labelled

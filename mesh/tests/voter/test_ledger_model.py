@@ -18,12 +18,13 @@ from hypothesis import example, given, note, settings
 from hypothesis import strategies as st
 from msgspec import structs, to_builtins
 
+from meshfold_consensus.key_value_store import Index
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import Versioned
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, EntryRows, ticket_for
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import Quota, Retention, Writer
@@ -73,18 +74,39 @@ class MemoryLog:
     def __init__(self) -> None:
         self.state = self
         self.values: dict[str, Versioned] = {}
+        self._observers: list[tuple[str, Callable[[str, bytes, int], None]]] = []
 
     def snapshot(self, prefix: str) -> dict[str, Versioned]:
         return {key: saved for key, saved in self.values.items() if key.startswith(prefix)}
 
     def observe(self, prefix: str, update: Callable[[str, bytes, int], None]) -> None:
+        self._observers.append((prefix, update))
         for key, saved in self.snapshot(prefix).items():
             update(key, saved.value, 1)
 
+    def _notify(self, key: str, times: int) -> None:
+        for prefix, update in self._observers:
+            if key.startswith(prefix) and key in self.values:
+                update(key, self.values[key].value, times)
+
+    def add_index(self, index: object) -> None:
+        pass
+
+    def find(self, index: Index, term: object) -> dict[str, Versioned]:
+        records = self.snapshot(index.prefix).items()
+        return {key: saved for key, saved in records if term in index.terms_of(key, saved.value)}
+
+    async def put_many(self, prefix: str, values: dict[str, bytes]) -> None:
+        for key, value in values.items():
+            await self.put(prefix + key, value)
+
     async def put(self, key: str, value: bytes) -> None:
+        self._notify(key, -1)
         self.values[key] = Versioned(value, 1)
+        self._notify(key, 1)
 
     async def delete(self, key: str) -> None:
+        self._notify(key, -1)
         self.values.pop(key, None)
 
 

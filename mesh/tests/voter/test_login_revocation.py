@@ -29,10 +29,16 @@ from meshfold_mesh.member.enrolment.authority_folder import LOGIN_S_MAX, RETIRED
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
-from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.credentials import MemberKeys
-from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.grants import (
+    GRANT_ISSUE,
+    GRANT_LIST,
+    GRANT_REVOKE,
+    IssueGrant,
+    RevokeGrant,
+)
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, RetireMember
+from meshfold_mesh.protocol.paging import PageQuery
 from meshfold_mesh.transport import Login, NatsTransport
 from meshfold_mesh.transport.broker import Permissions
 from meshfold_mesh.transport.broker.jwt import _sign, key_text, mint_user
@@ -54,7 +60,7 @@ async def until_refused(make: Callable[[], NatsTransport]) -> None:
 
 async def grants_of(operator: Node, name: str) -> list[str]:
     """Ids of a member's grants that hold."""
-    rows = (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
+    rows = (await operator.admin.query(GRANT_LIST, PageQuery(), node="hub")).grants
     return [row.id for row in rows if row.subject == name and not row.revoked]
 
 

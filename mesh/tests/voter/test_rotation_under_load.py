@@ -29,7 +29,13 @@ from meshfold_mesh.member.policy_sync import WRAP_OVERLAP_S
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.grants import (
+    GRANT_ISSUE,
+    GRANT_LIST,
+    GRANT_REVOKE,
+    IssueGrant,
+    RevokeGrant,
+)
 from meshfold_mesh.protocol.keys import (
     KEY_DECLARE,
     KEY_LIST,
@@ -39,6 +45,7 @@ from meshfold_mesh.protocol.keys import (
     RotateKey,
     ShredKey,
 )
+from meshfold_mesh.protocol.paging import PageQuery
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_security import Keyring
 from meshfold_security.policy_record import GRACE_MS
@@ -284,7 +291,7 @@ async def test_a_revoked_producer_is_refused_at_once_even_backdated(mesh: LocalM
         await hub.bridge.read(FLOW).ready(WAIT_S)
         edge.bridge.graph.publish(FLOW, 1)
         await until(lambda: delivered(hub) == 1)
-        listed = (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
+        listed = (await operator.admin.query(GRANT_LIST, PageQuery(), node="hub")).grants
         own = [row.id for row in listed if row.subject == "edge"]
         for grant_id in own:
             await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant_id), node="hub")
@@ -518,7 +525,7 @@ async def test_a_member_that_declares_all_it_can_stops_no_revocation(
         await parts_of(hub).voter_client.ask(KEY_DECLARE, DeclareShreddable(own), WAIT_S)
         size = parts_of(hub).sealing.keyring.epochs.size_bytes
         monkeypatch.setattr("meshfold_security.epochs.ROTATIONS_BYTES_MAX", size)
-        rows = (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
+        rows = (await operator.admin.query(GRANT_LIST, PageQuery(), node="hub")).grants
         (wide,) = [row.id for row in rows if row.subject == "edge"]
         before = parts_of(hub).trust.policy_epoch
         assert (

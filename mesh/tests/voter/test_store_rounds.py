@@ -13,7 +13,7 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.voter.store import ledger, round_limiter, stream_monitor
@@ -37,6 +37,7 @@ async def publish_for(mesh: SimulatedMesh, node: mf.Node, seconds: int, *routes:
         await mesh.advance(2)
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_growing_and_expiring_routes_are_saved_twice_a_minute(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -47,16 +48,17 @@ async def test_growing_and_expiring_routes_are_saved_twice_a_minute(
     by_count = mf.route("edge/meter/amps", int, retention="7d", retention_events=16)
     edge = await mesh.start("edge")
     await publish_for(mesh, edge, 36, WATTS, by_age, by_count)
-    with calls_of(RaftLog, "put") as put:
+    with calls_of(RaftLog, "put_many") as put:
         await publish_for(mesh, edge, 120, WATTS, by_age, by_count)
     for route in (WATTS, by_age, by_count):
-        assert 3 <= sum(call.args[1].endswith(route.address) for call in put.call_args_list) <= 5
+        assert 3 <= sum(route.address in call.args[2] for call in put.call_args_list) <= 5
         assert edge.bridge.share(route).counters["unconfirmed"] <= 40
     for route in (by_age, by_count):
         state = (await edge.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
         assert state is not None and 15 <= state.events <= 35
 
 
+@pytest.mark.usefixtures("fast_rate")
 async def test_a_fast_writer_does_not_wait_for_the_regular_save(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

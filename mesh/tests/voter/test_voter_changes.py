@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.node_parts import parts_of, silent_at
 from mesh.tests.support.separate_folders import LOCK, Machines, founded
 from mesh.tests.support.voting import NAMES, WAIT_S
 from mesh.tests.support.waiting import until
@@ -337,4 +337,4 @@ async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not
             lambda: parts_of(operator).bridges.incoming[COUNT.address].flow("operator")[0].unknown_tail
         )
         monkeypatch.setattr(parts.trust.directory, "alive", lambda tag: False)
-        assert "edge" not in parts_of(hub).voter.silent_members()
+        assert "edge" not in silent_at(hub)

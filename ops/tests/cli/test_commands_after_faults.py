@@ -10,7 +10,7 @@ import pytest
 from mesh.tests.support.failover import LEASE_S, worker
 from mesh.tests.support.killing import killed
 from mesh.tests.support.lying import command
-from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.node_parts import parts_of, silent_at
 from mesh.tests.support.reporting import found_at
 from mesh.tests.support.storing import COUNTS, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
@@ -35,7 +35,7 @@ async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(m
         edge.bridge.graph.publish(LEVEL, 7)
         await until(lambda: hub.bridge.graph.latest(LEVEL) is not None)
         await killed(edge)
-        await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
+        await until(lambda: silent_at(hub) == ["edge"])
         top, show, latest = await asyncio.gather(
             command(mesh, "route", "top"),
             *(command(mesh, "route", verb, LEVEL.text) for verb in ("show", "latest")),

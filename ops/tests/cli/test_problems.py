@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from mesh.tests.support.lying import command
-from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.node_parts import control_of, parts_of, silent_at
 from mesh.tests.support.reporting import found_at, told_by
 from mesh.tests.support.separate_folders import founded
 from mesh.tests.support.voting import WAIT_S
@@ -87,7 +87,7 @@ async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_no
 
         with monkeypatch.context() as cut:
             cut.setattr(parts_of(edge).connection.transport, "send", nothing)
-            await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
+            await until(lambda: silent_at(hub) == ["edge"])
             flow = await operator.diagnostics.audit_flow()
             assert flow.silent == ["edge: it fell silent"] and flow.routes[0].silent
             assert tail() > 0
@@ -162,14 +162,14 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
             await machines.stop(name)
         await machines.start("hub")
         hub = machines.nodes["hub"]
-        assert parts_of(hub).voter.silent_members() == ["late", "lost"]
+        assert silent_at(hub) == ["late", "lost"]
         await machines.start("late")
-        await until(lambda: parts_of(hub).voter.silent_members() == ["lost"])
+        await until(lambda: silent_at(hub) == ["lost"])
         assert any("lost is silent" in problem for problem in await told_by(hub))
         async with machines.operator() as operator:
             assert "lost: it fell silent" in (await operator.diagnostics.audit_flow()).silent
             await parts_of(operator).voter_client.ask(MEMBER_RETIRE, RetireMember("lost"), WAIT_S)
-        await until(lambda: expected() == {"late"} and not parts_of(hub).voter.silent_members())
+        await until(lambda: expected() == {"late"} and not silent_at(hub))
 
 
 async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) -> None:
@@ -200,7 +200,7 @@ async def test_a_node_whose_app_has_failed_is_missed_and_the_voter_says_why(
     async with mesh.node("hub") as hub:
         with pytest.raises(RuntimeError, match="the app failed: no device"):
             await run_node(mesh.node("edge"), _with_traceback(app))
-        await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
+        await until(lambda: silent_at(hub) == ["edge"])
         assert "edge has failed and stopped: its app: RuntimeError: the app failed" in str(await told_by(hub))
 
 

@@ -18,9 +18,8 @@ from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.flow_totals import Traffic, totals_of
-from meshfold_mesh.protocol.grants import GRANT_LIST
+from meshfold_mesh.protocol.grants import list_grants
 from meshfold_ops.console.api import STATIC
 from meshfold_ops.console.listener import listen_on
 from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Schedule
@@ -53,11 +52,7 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
         async with mesh.node("outsider", granted=False):
             words = f"-m meshfold grant issue outsider {counts.text} --action META_READ --action PAYLOAD_OPEN"
             assert await (await asyncio.create_subprocess_exec(sys.executable, *words.split())).wait() == 0
-        (grant,) = (
-            grant
-            for grant in (await operator.admin.query(GRANT_LIST, NOTHING)).grants
-            if grant.subject == "outsider"
-        )
+        (grant,) = (grant for grant in await list_grants(operator.admin.query) if grant.subject == "outsider")
         assert grant.capabilities[0].actions == "META_READ|PAYLOAD_OPEN"
         async with console(mesh, "outsider") as (client, _, _), feed(client, "mesh") as mesh_feed:
             seen = await mesh_feed(lambda found: {"mesh", "catalog/hub", "totals/hub"} <= found.keys())

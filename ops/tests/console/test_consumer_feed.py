@@ -13,8 +13,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.members import MEMBER_LIST
+from meshfold_mesh.protocol.members import list_members
 from meshfold_ops.console.consumer_feed import consumer_feed, consumers_feed
 from meshfold_ops.console.dead_letters import dead_letter_feed, redrive
 from tools.sample_depots import DEPOTS, LATE, TOTAL, UNKNOWN, declare_fares, upload_late_trips, upload_trips
@@ -82,7 +81,7 @@ async def test_an_incident_is_shown_as_far_as_the_role_allows(simulated_mesh: Si
     gaps = {gap.cause: gap for gap, _ in page.gaps.rows}
     assert (gaps["dead_letter"].device, gaps["late"].state) == ("depot-east", "filled")
     assert ["IndexError" in letter.reason for letter in page.letters.letters] == [True] * UNKNOWN
-    members = (await console.admin.query(MEMBER_LIST, NOTHING)).nodes
+    members = await list_members(console.admin.query)
     seen = {member.name: member.last_seen_ms for member in members}
     assert seen["centre"] is None and seen["depot-west"] == pytest.approx(stopped_ms, abs=5000)
 

@@ -10,8 +10,7 @@ import pytest
 
 from mesh.tests.support.lying import Liar
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.members import MEMBER_LIST
+from meshfold_mesh.protocol.members import list_members
 from meshfold_mesh.protocol.node_queries import PREVIEWS, Preview, PreviewQuery, Previews, RoutePreview
 from meshfold_ops.console.drawing import Drawing
 from meshfold_ops.console.node_feed import node_feed
@@ -75,7 +74,7 @@ async def test_a_viewer_sees_the_routes_and_values_that_its_grants_allow(
     assert lines_of((await seen_by("guest")).drawing) == {("mean", "means"), ("means", "panel")}
 
     for viewer, roles in ((console, ["office"]), (office, [])):
-        members = (await viewer.admin.query(MEMBER_LIST, NOTHING)).nodes
+        members = await list_members(viewer.admin.query)
         assert [member.assigned_roles for member in members if member.name == "office"] == [roles]
 
     Liar(guest).answers("previews", Previews({RAW: RoutePreview([Preview("load", "0", 0)], 1)}))

@@ -11,7 +11,8 @@ A `HeldPermission` records since when a node has continuously held one class of 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
 from meshfold_core.model.address import Address
@@ -60,23 +61,37 @@ def held_permissions(
     :param added: the capabilities that the node receives now
     """
     kept = _permissions_of(standing, now_ms)
-    permissions = [permission for permission in held if any(other.covers(permission) for other in kept)]
+    covering_kept = _covering(kept)
+    covering_held = _covering(held)
+    permissions = [permission for permission in held if covering_kept(permission)]
     permissions += [
-        permission._replace(since_ms=old.since_ms)
-        for permission in kept
-        for old in held
-        if old.covers(permission)
+        permission._replace(since_ms=old.since_ms) for permission in kept for old in covering_held(permission)
     ]
     permissions += _permissions_of(added, now_ms)
     distinct = sorted(set(permissions))
+    covering = _covering(distinct)
     return [
         permission
         for permission in distinct
         if not any(
-            other != permission and other.since_ms <= permission.since_ms and other.covers(permission)
-            for other in distinct
+            other != permission and other.since_ms <= permission.since_ms for other in covering(permission)
         )
     ]
+
+
+def _covering(permissions: Iterable[HeldPermission]) -> Callable[[HeldPermission], list[HeldPermission]]:
+    """Return a function that finds those of the permissions that cover another one, without trying all."""
+    by_prefix: dict[tuple[str, ...], list[HeldPermission]] = {}
+    for permission in permissions:
+        literal = takewhile(lambda token: token not in ("*", ">"), permission.pattern.split("."))
+        by_prefix.setdefault((permission.key_class, *literal), []).append(permission)
+
+    def find(covered: HeldPermission) -> list[HeldPermission]:
+        tokens = covered.key_class, *covered.pattern.split(".")
+        similar = (own for end in range(len(tokens)) for own in by_prefix.get(tokens[: end + 1], ()))
+        return [own for own in similar if own.covers(covered)]
+
+    return find
 
 
 def key_period_of(rotations: Iterable[KeyRotation], address: Address, vector: Vector) -> KeyPeriod | None:

@@ -26,15 +26,16 @@ from meshfold_core.ports.access import Decision, Reason
 from meshfold_core.ports.clock import Clock
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_security.capability import Capability, matches
+from meshfold_security.capacity import MESH_MEMBERS_MAX, MESH_ROUTES_MAX
 from meshfold_security.caveat import CaveatKind
 from meshfold_security.grant import NO_END, Grant, Link
 from meshfold_security.identity import SKEW_MS, Identity
 
 __all__ = ("GrantStore", "Policy")
 
-HOLDERS_MAX: Final = 16_384
+HOLDERS_MAX: Final = MESH_MEMBERS_MAX
 GRANTS_EACH_MAX: Final = 64
-DECISIONS_MAX: Final = 16_384
+DECISIONS_MAX: Final = 2 * MESH_ROUTES_MAX
 #: How many invalid grants are remembered, so that they are rejected again without checking signatures.
 REFUSED_MAX: Final = 4096
 #: How many signatures of new grants are checked for one node: in a burst, and per second after that.

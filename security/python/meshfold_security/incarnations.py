@@ -28,6 +28,7 @@ from itertools import pairwise
 from typing import Final
 
 from meshfold_core.errors import FrameRejected
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 from meshfold_security.codec import Reader
 from meshfold_security.identity import SKEW_MS
 from meshfold_security.keys import NodeKeys, tag_of, verify
@@ -39,7 +40,7 @@ FIRST: Final = bytes(8)
 #: How long frames of an incarnation are accepted after its successor became known,
 #: because they may still be in flight.
 START_OVERLAP_MS: Final = 60_000
-NODES_MAX: Final = 16_384
+NODES_MAX: Final = MESH_MEMBERS_MAX
 INCARNATIONS_EACH_MAX: Final = 64
 #: The maximum number of reported copies of one node. Further ones are detected after the operator's decision.
 COPIES_MAX: Final = 40

@@ -21,6 +21,7 @@ from typing import Final
 from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.address import Address
+from meshfold_security.capacity import MESH_ROUTES_MAX
 from meshfold_security.codec import Reader
 from meshfold_security.epochs import ANNOUNCED_MS_MAX, DEPTH, OUTSIDE, OVERLAP_MS, Epochs, Vector
 from meshfold_security.fork import ForkGuarded
@@ -32,12 +33,12 @@ from meshfold_security.keys import NodeKeys, verify
 __all__ = ("Keyring",)
 
 PACKET_BYTES_MAX: Final = 768 * 1024
-CACHE_MAX: Final = 16_384
+CACHE_MAX: Final = 2 * MESH_ROUTES_MAX
 #: Keys of the tree that are kept. This is enough for several epochs of everything that a node is granted.
-SLOTS_MAX: Final = 65_536
+SLOTS_MAX: Final = 8 * MESH_ROUTES_MAX
 #: Keys of earlier epochs that are kept. When the limit is reached, the oldest is evicted.
 #: It is fetched again on demand.
-PAST_MAX: Final = 8192
+PAST_MAX: Final = 2 * MESH_ROUTES_MAX
 MEMBERS_MAX: Final = 4
 _NAMES: Final = {"m": "metadata", "d": "payload", "x": "debug"}
 _Members = list[tuple[int, int, bytes]]

@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_native import SigningKey, VerifyingKey
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 from meshfold_security.derived_keys import SECRET_BYTES, WrapSecret
 from meshfold_security.fork import ForkGuarded
 
@@ -106,7 +107,7 @@ def check_x25519_public(raw: bytes) -> None:
         )
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(MESH_MEMBERS_MAX)
 def verifying_key(pub: bytes) -> VerifyingKey:
     """Return a checked public key. Cached, because many frames are signed with the same key."""
     check_ed25519_public(pub)

@@ -20,6 +20,7 @@ from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.ports.access import AccessDecider, Decision, Reason
 from meshfold_core.ports.clock import Clock
 from meshfold_native import SectionKey
+from meshfold_security.capacity import MESH_MEMBERS_MAX, MESH_ROUTES_MAX
 from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.compress import unpack
 from meshfold_security.epochs import ZERO, unpack_vector
@@ -44,13 +45,13 @@ __all__ = ("RESTARTED", "Opened", "OpenedControl", "Opener")
 #: The exclusive upper bound of sequence numbers.
 SEQ_MAX: Final = 2**64 - 1
 #: Incarnations whose tallies are kept, so that frames sent before a revocation are still accepted.
-TALLIES_MAX: Final = 16_384
+TALLIES_MAX: Final = MESH_MEMBERS_MAX
 #: The routes of one incarnation whose counters are kept, which is twice what a node can share at a time.
 TALLIED_ROUTES_MAX: Final = 32_768
 INCARNATIONS_EACH_MAX: Final = 16
 DIGEST_BYTES: Final = 32
 #: Subkeys of senders that are cached.
-SUBKEYS_MAX: Final = 16_384
+SUBKEYS_MAX: Final = 2 * MESH_ROUTES_MAX
 PREDICTIONS_MAX: Final = 4096
 #: Why a frame with a recent timestamp is stale: this node may have opened it before an unclean stop.
 RESTARTED: Final = "restarted"

@@ -17,6 +17,7 @@ from collections import OrderedDict
 from typing import Final
 
 from meshfold_core.errors import FrameRejected
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 from meshfold_security.keys import NodeKeys, verify
 
 __all__ = ("Challenges", "prove_possession")
@@ -24,7 +25,7 @@ __all__ = ("Challenges", "prove_possession")
 DOMAIN: Final = b"MG1 pop"
 CHALLENGE_BYTES: Final = 16
 #: How many challenges can be open, in total and for one node.
-CHALLENGES_MAX: Final = 4096
+CHALLENGES_MAX: Final = MESH_MEMBERS_MAX
 CHALLENGES_EACH_MAX: Final = 8
 #: How long a challenge stays valid.
 LIFE_MS: Final = 30_000

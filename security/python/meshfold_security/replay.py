@@ -18,12 +18,13 @@ from collections.abc import Mapping
 from typing import Final
 
 from meshfold_core.errors import FrameRejected
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 from meshfold_security.codec import Reader
 
 __all__ = ("SEQ_GAP_MAX", "ReplayGuard")
 
 WINDOW: Final = 1024
-WINDOWS_MAX: Final = 65_536
+WINDOWS_MAX: Final = 4 * MESH_MEMBERS_MAX
 WINDOWS_EACH_MAX: Final = 16_384
 #: The largest accepted gap between the sequence numbers of two frames.
 #: No producer publishes this many events between two frames.

@@ -7,6 +7,7 @@ from functools import cached_property, lru_cache
 from typing import Final
 
 from meshfold_core.model.address import Address
+from meshfold_security.capacity import MESH_ROUTES_MAX
 
 __all__ = (
     "PROGRESS_SCHEMA",
@@ -18,7 +19,7 @@ __all__ = (
 DOMAIN: Final = b"MF1 stored"
 #: The schema id of progress reports, which are the only stored frames without events.
 PROGRESS_SCHEMA: Final = b"progress"
-ADDRESSES_CACHED: Final = 4096
+ADDRESSES_CACHED: Final = MESH_ROUTES_MAX
 
 
 class _StoredAddress(Address):

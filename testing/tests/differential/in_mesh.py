@@ -18,7 +18,8 @@ from meshfold.testing import Fault as Outage
 from meshfold.testing import SimulatedMesh, SimulatedSource, simulate
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
-from meshfold_mesh.durable.client.entry_reader import EntryReader, StreamMessage
+from meshfold_mesh.durable.client.entry_reader import EntryReader
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import pack, unpack
 from meshfold_native import Gap
 from meshfold_security import Header

@@ -21,6 +21,7 @@ from meshfold_mesh.durable.position import ProducerPosition
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_native import report_gaps
 from meshfold_security import Header
+from meshfold_security.capacity import MESH_MEMBERS_MAX, MESH_ROUTES_MAX
 from meshfold_security.frame import HEADER_BYTES, SCHEMA_ID, Flags
 from meshfold_security.seal import TAG_BYTES
 from meshfold_security.stored import PROGRESS_SCHEMA
@@ -78,8 +79,8 @@ SNAPSHOT_SCHEMA: Final = b"snapshot"
 #: The size of each digest in `EntryHeader.offsets`.
 OFFSET_BYTES: Final = 8
 MAC_BYTES: Final = 16
-TICKETS_CACHED: Final = 256
-PRODUCERS_CACHED: Final = 16_384
+TICKETS_CACHED: Final = MESH_ROUTES_MAX
+PRODUCERS_CACHED: Final = MESH_MEMBERS_MAX
 #: The schema tag of an entry whose frames have several schemas. Other tags are the start of a schema's id.
 ANY_SCHEMA: Final = bytes(4)
 #: That of an entry which a node stores as a voter. Its labels are numbered apart from those as a writer.

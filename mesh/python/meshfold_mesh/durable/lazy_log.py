@@ -180,6 +180,11 @@ class LazyLog:
         if self._routes is not None:
             await self._routes.wait_for_outputs(addresses, at_broker=at_broker)
 
+    @property
+    def has_outboxes(self) -> bool:
+        """Whether this node writes a durable route."""
+        return self._routes is not None and bool(self._routes.committer.outputs)
+
     def outbox_rows(self) -> list[OutboxRow]:
         """See `DurableRoutes.outbox_rows`."""
         return [] if self._routes is None else self._routes.outbox_rows()

@@ -23,6 +23,7 @@ from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 
 __all__ = (
     "EARLIER_RUNS",
@@ -38,7 +39,7 @@ __all__ = (
 )
 
 #: Maximum number of producers whose states an offset keeps: one for each member of the largest mesh.
-PRODUCERS_MAX: Final = 16_384
+PRODUCERS_MAX: Final = MESH_MEMBERS_MAX
 #: The newest runs of one producer whose numbers an offset keeps.
 RUNS_MAX: Final = 4
 #: Maximum number of sources in an offset, which includes `TIMES` and `EARLIER_RUNS`, and of those of one

@@ -8,7 +8,7 @@ announce a shutdown.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Protocol
@@ -23,7 +23,9 @@ from meshfold_mesh.member.pattern_uses import PatternUses
 from meshfold_mesh.member.reporting_rate import LOW_RATE_TIMEOUT_S
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta
+from meshfold_mesh.protocol.summary import NodeSummary
 from meshfold_security import Identity, IssuerCertificate, Trust, WrapRecord
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 from meshfold_security.identity import SKEW_MS
 
 __all__ = ("Directory", "Member")
@@ -36,7 +38,7 @@ MEMBER_TIMEOUT_S = 2.5
 #: The same for an idle member, which has no live routes and no recent changes.
 IDLE_HEARTBEAT_S = 4.0
 IDLE_TIMEOUT_S = 9.5
-MEMBERS_MAX = 16_384
+MEMBERS_MAX = MESH_MEMBERS_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,9 @@ class _Seen:
         if self.heartbeat.low_rate:
             return LOW_RATE_TIMEOUT_S
         return IDLE_TIMEOUT_S if self.heartbeat.idle else MEMBER_TIMEOUT_S
+
+    def is_alive(self, now_ns: int) -> bool:
+        return not self.closed and now_ns - self.at_mono_ns < self.timeout_s * 1e9
 
 
 class MemberRecords(Protocol):
@@ -104,6 +109,8 @@ class Directory:
         self._seen: dict[bytes, _Seen] = {}
         #: the same tags, in the order of their last heartbeats
         self._heard_order: dict[bytes, None] = {}
+        #: an ordered set of those whose last heartbeat names a use
+        self._using: dict[bytes, None] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
         #: the nodes whose last heartbeat names a route, each with the time in ms since which it does: owners
         #: by address, and users by `FORM ADDRESS`
@@ -181,7 +188,7 @@ class Directory:
             # An older record of the same node, sent again.
             return known
         if known is None and len(self._identities) >= MEMBERS_MAX:
-            raise FrameRejected("limit", f"more than {MEMBERS_MAX} members")
+            raise FrameRejected("limit", f"a mesh can have at most {MEMBERS_MAX} members")
         wrap = self._wraps.get(identity.tag)
         if wrap is not None:
             identity = replace(identity, wrap_pub=wrap.wrap_pub, channel_pub=wrap.channel_pub)
@@ -269,6 +276,10 @@ class Directory:
         self._seen[tag] = _Seen(heartbeat, incarnation, now_ns, ended, routes_ns)
         self._heard_order.pop(tag, None)
         self._heard_order[tag] = None
+        if heartbeat.reads:
+            self._using[tag] = None
+        else:
+            self._using.pop(tag, None)
         return fresh
 
     def heard_since(self, mono_ns: int) -> list[bytes]:
@@ -325,12 +336,18 @@ class Directory:
         """Discard a node's heartbeat, but keep its identity."""
         self._index(tag, _named(self.last(tag)), set())
         self._seen.pop(tag, None)
+        self._using.pop(tag, None)
         self._heard_order.pop(tag, None)
 
     def last(self, tag: bytes) -> Heartbeat | None:
         """The last heartbeat of a node."""
         seen = self._seen.get(tag)
         return seen.heartbeat if seen else None
+
+    def healthy(self, tag: bytes) -> NodeSummary | None:
+        """Return the summary of a node if its last heartbeat says that it is healthy."""
+        summary = self._seen[tag].heartbeat.summary if tag in self._seen else None
+        return summary if summary is not None and summary.is_healthy else None
 
     def incarnation(self, tag: bytes) -> bytes | None:
         """The incarnation of a node that was heard last."""
@@ -340,11 +357,21 @@ class Directory:
     def alive(self, tag: bytes) -> bool:
         """Return whether the node's last heartbeat is recent and did not announce a shutdown."""
         seen = self._seen.get(tag)
-        return seen is not None and not seen.closed and self._age_s(seen) < seen.timeout_s
+        return seen is not None and seen.is_alive(self._clock.mono_ns())
 
-    def present(self) -> list[Identity]:
-        """Every node that is alive."""
-        return [self._identities[tag] for tag in self._seen if self.alive(tag)]
+    def present(self) -> Iterator[Identity]:
+        """Yield every node that is alive. The directory must not change meanwhile."""
+        now_ns = self._clock.mono_ns()
+        return (self._identities[tag] for tag, seen in self._seen.items() if seen.is_alive(now_ns))
+
+    def absent(self) -> Iterator[Identity]:
+        """The same for the nodes that were seen, and are not alive."""
+        now_ns = self._clock.mono_ns()
+        return (self._identities[tag] for tag, seen in self._seen.items() if not seen.is_alive(now_ns))
+
+    def users_of_any(self) -> list[bytes]:
+        """Return the tags of the nodes whose last heartbeat names a use."""
+        return list(self._using)
 
     def silent(self, tag: bytes) -> bool:
         """Return whether the node was seen before but is not alive now."""
@@ -354,13 +381,13 @@ class Directory:
         """Return the seconds since a node's last heartbeat, or None if it was never seen."""
         return self._age_s(self._seen[tag]) if tag in self._seen else None
 
-    def failure(self, name: str) -> str:
-        """Return the failure with which the named node stopped, as a single line.
+    def failure(self, tag: bytes) -> str:
+        """Return the failure with which a node stopped, as a single line.
 
         The string is empty unless the node reported a failure in its last heartbeat.
         """
-        failures = (seen.heartbeat.failure for seen in self._seen.values() if seen.heartbeat.name == name)
-        return "".join(char if char.isprintable() else " " for char in next(filter(None, failures), ""))
+        failure = self._seen[tag].heartbeat.failure if tag in self._seen else ""
+        return "".join(char if char.isprintable() else " " for char in failure)
 
     def gone(self, tag: bytes, after_s: float) -> bool:
         """Return whether a known node has closed, or has been silent for `after_s` and its timeout."""

@@ -16,6 +16,7 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.member.directory import MEMBERS_MAX
+from meshfold_mesh.protocol.summary import NodeSummary
 from meshfold_security import Identity, NodeKeys
 from meshfold_security.keys import verify
 
@@ -37,6 +38,8 @@ class ListedMember(msgspec.Struct, frozen=True, array_like=True):
     identity: bytes = b""
     #: whether its roles have an `offline_max`
     may_be_offline: bool = False
+    #: None unless it uses the low reporting rate, and is healthy
+    summary: NodeSummary | None = None
 
 
 class MemberListDelta(msgspec.Struct, frozen=True):

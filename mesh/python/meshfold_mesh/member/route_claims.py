@@ -24,6 +24,7 @@ from meshfold_mesh.protocol.paging import ROUTES_MAX
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import Capability, pattern_covers
+from meshfold_security.capacity import MESH_MEMBERS_MAX, MESH_ROUTES_MAX
 
 __all__ = ("RouteClaims", "RouteUse", "parse_address")
 
@@ -35,10 +36,10 @@ DENIED: Final = Limit("denied_routes", "routes", 1024, per_s=128)
 CHECKED: Final = Limit("checked_routes", "routes", 4096, per_s=2048)
 #: The maximum cached routes per node, and the maximum nodes in the cache.
 KNOWN_EACH_MAX: Final = 3 * ROUTES_MAX
-KNOWN_NODES_MAX: Final = 1024
+KNOWN_NODES_MAX: Final = MESH_MEMBERS_MAX
 
 
-@lru_cache(maxsize=2 * ROUTES_MAX)
+@lru_cache(MESH_ROUTES_MAX)
 def parse_address(text: str) -> Address:
     """A cached `Address.parse`, because heartbeats name the same routes repeatedly."""
     return Address.parse(text)

@@ -12,12 +12,13 @@ from meshfold_core.model.route import Route, Secrecy
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.rules.secrecy import missing_secrecy_rule
 from meshfold_security import Header, PolicyTracker
+from meshfold_security.capacity import MESH_ROUTES_MAX
 from meshfold_security.secrecy_rules import IN_FORCE, SecrecyRule, allowed_until
 
 __all__ = ("SecrecyPolicy",)
 
 #: The maximum number of cached decisions.
-DECISIONS_MAX: Final = 16_384
+DECISIONS_MAX: Final = MESH_ROUTES_MAX
 
 
 class SecrecyPolicy:

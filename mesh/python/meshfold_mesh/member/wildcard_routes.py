@@ -17,8 +17,8 @@ from itertools import islice
 from meshfold_core.model.address import Address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.credentials import NAMED_ROUTES_MAX
-from meshfold_mesh.protocol.paging import ROUTES_MAX
 from meshfold_security.capability import has_wildcard, matches
+from meshfold_security.capacity import MESH_ROUTES_MAX
 from meshfold_security.key_tree import key_classes
 
 __all__ = ("WildcardRoutes",)
@@ -37,13 +37,13 @@ class WildcardRoutes:
 
     def name_next(self) -> list[str]:
         """Return the addresses for the next key query. If more are waiting, another query follows."""
-        for address in list(self._waiting)[: NAMED_ROUTES_MAX // 2]:
+        for address in list(islice(self._waiting, NAMED_ROUTES_MAX // 2)):
             del self._waiting[address]
             self._named[address] = None
         for address in list(self._named)[:-NAMED_ROUTES_MAX]:
             del self._named[address]
             self._named_earlier[address] = None
-        for address in list(islice(self._named_earlier, max(0, len(self._named_earlier) - ROUTES_MAX))):
+        for address in list(islice(self._named_earlier, max(0, len(self._named_earlier) - MESH_ROUTES_MAX))):
             del self._named_earlier[address]
         if self._waiting:
             self.refresh()
@@ -66,7 +66,7 @@ class WildcardRoutes:
         if text in self._named:
             # Move it to the end, so that it is not evicted before its key arrives.
             self._named[text] = self._named.pop(text)
-        elif text not in self._waiting and len(self._waiting) < ROUTES_MAX:
+        elif text not in self._waiting and len(self._waiting) < MESH_ROUTES_MAX:
             self._waiting[text] = None
             if text in self._named_earlier:
                 self._waiting |= self._named_earlier

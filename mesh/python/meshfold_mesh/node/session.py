@@ -61,6 +61,7 @@ from meshfold_mesh.node.introspection.queries import NodeQueries
 from meshfold_mesh.node.introspection.reporter import Reporter
 from meshfold_mesh.node.introspection.route_tables import RouteTables
 from meshfold_mesh.node.introspection.span_attributes import span_attributes
+from meshfold_mesh.node.introspection.summarizer import Summarizer
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.node.revisions import Revisions
 from meshfold_mesh.node.startup import StartupStep, start_in_background, start_within
@@ -232,7 +233,15 @@ class Session:
         bridges.on_producer_ended(self.consumer_runtime.producer_ended)
         electorate = self.consumer_runtime.electorate
         me.reporting.needs += (electorate.campaigns, electorate.leads, self.bridge_factory.rule.has_own_grace)
+        me.reporting.only_writes = self._only_writes
         self._answer_queries()
+
+    def _only_writes(self) -> bool:
+        """See `ReportingRate.only_writes`. Live routes and elections are among its `needs`."""
+        serves = self.reporter.has_links or "authenticator" in vars(self)
+        return self.store.has_outboxes and not (
+            self.bridges.stored or self.consumer_runtime.is_used or serves
+        )
 
     def _create_voter_role(self, clock_check: ClockCheck) -> VoterRole:
         parts = VoterParts(
@@ -445,6 +454,8 @@ class Session:
             requester=self.requester,
             scope=self._stages.services,
         )
+        self._summarizer = Summarizer(me, diagnostics.problems, self.reporter, self.consumer_runtime)
+        self.presence.heartbeats.summarize = self._summarizer.summary
         responder.serve(REPORT, self.reporter.respond)
         responder.serve(ROWS, tables.page)
         self.revisions = Revisions(me, trust, responder, self.reporter, self.store)
@@ -692,6 +703,7 @@ class Session:
             transport = self.connection.transport
             VoterWatch(me, self.trust, transport, self.diagnostics.problems, self.policy_sync).start(services)
             self.presence.key_relay.start(services)
+            self._summarizer.start(services)
 
     async def _start_voter(self) -> None:
         await self.voter.start()

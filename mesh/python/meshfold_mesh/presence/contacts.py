@@ -125,7 +125,7 @@ class Contacts:
         places = {tally.address: place for place, tally in enumerate(heartbeat.routes)}
         uses = [(text, parse_address(RouteUse.parse(text).address)) for text in heartbeat.reads]
         groups: dict[tuple[tuple[int, ...], tuple[str, ...]], list[bytes]] = {}
-        for tag, their_uses in list(self._contacts()):
+        for tag, their_uses in list(self._contacts(heartbeat)):
             if tag in voters:
                 continue
             shared = sorted({places[use.address] for use in uses_among(their_uses, places)})
@@ -180,10 +180,13 @@ class Contacts:
         grants = grants_about(self._me.grants.values(), addresses)
         return structs.replace(heartbeat, routes=routes, reads=reads, grants=grants)
 
-    def _contacts(self) -> Iterator[tuple[bytes, list[RouteUse]]]:
+    def _contacts(self, own: Heartbeat) -> Iterator[tuple[bytes, list[RouteUse]]]:
         """Nodes that may be alive, with the routes they use."""
         directory = self._trust.directory
-        for tag in directory.tags():
+        # A voter has the heartbeats of all members, of which few use live routes.
+        has_only_users = self._trust.is_voter and not own.reads
+        users = dict.fromkeys([*directory.users_of_any(), *self.audience.introduced])
+        for tag in users if has_only_users else directory.tags():
             last = directory.last(tag)
             if last is not None and not directory.gone(tag, SILENT_S):
                 # Until the node has seen our grant, it does not know that its placeholders match our routes.

@@ -1,8 +1,8 @@
 """Keeps a node's grants, identity, login, keys and policy up to date.
 
-The node queries the voters at startup, every ten minutes, when keys are missing, and when a voter reports
-that its grants have changed. A node without any grant polls more often, and starts participating as soon as
-it receives one.
+The node queries the voters at startup, when keys are missing, when a voter reports that its grants have
+changed, and when its login is due for renewal. It also queries each new leader, because the last one may have
+failed before such a report. A node without any grant polls, and starts participating once it receives one.
 """
 
 from __future__ import annotations
@@ -74,15 +74,16 @@ VOTERS_WAIT_S: Final = 300.0
 RESUME_S: Final = 3.0
 #: The initial backoff in seconds after a refresh that no voter responded to. It doubles up to `RETRY_S`.
 FIRST_RETRY_S: Final = 0.5
-#: Seconds between two regular refreshes.
+#: Seconds between two checks whether a routine refresh is due. This spreads the queries to a new leader.
 REFRESH_S: Final = 600.0
 #: The same after a failure, or after a response that was only partly accepted, because a voter's clock may
 #: have been wrong.
 RETRY_S: Final = 30.0
 #: The same for a node without any grant.
 GRANTLESS_S: Final = 5.0
-#: A routine refresh, and any at the low reporting rate, keeps a login for this many milliseconds unless its
-#: basis changes. Each new one costs a reconnect, and about 50 kB. A login is valid for at least a day.
+#: A login is renewed after this many milliseconds. It is valid for at least a day. Before that, a routine
+#: refresh and any at the low reporting rate keep it unless its basis changes, because each new one costs a
+#: reconnect and about 50 kB. Grants and identities are renewed with it, days before they expire.
 KEEP_LOGIN_MS: Final = 6 * 3_600_000
 #: If the server rejects the login, the node requests a new one immediately, and then with this backoff.
 REFUSED: Final = Backoff(0.5, 30.0)
@@ -141,6 +142,8 @@ class Credentials:
         self._dropped_grants: set[bytes] = set()
         #: voters and grace period at the last refresh; login and saved keys depend on them
         self._terms: tuple[bytes, int] | None = None
+        #: the Raft term of the leader that has responded last
+        self._refreshed_term = 0
         connection.login_current.set()
         connection.transport.on_event(self._on_transport_event)
         policy_sync.on_policy(self._on_policy)
@@ -288,6 +291,8 @@ class Credentials:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
         self._terms = record.voters, record.grace_ms
         me.reporting.offline_max_ms = answer.offline_max_ms
+        me.reporting.is_fast_by_rules = answer.has_fast_rate
+        self._refreshed_term = answer.term
         self._policy_sync.take(answer.policy, fresh=True)
         self._policy_sync.install(answer.packet)
         now_ms = me.clock.now_ms()
@@ -411,12 +416,25 @@ class Credentials:
             pause_s = self._again_s or (RETRY_S if self._incomplete else REFRESH_S)
             await wait_for_event(wake, pause_s if self._me.grants else GRANTLESS_S)
             is_routine = pause_s == REFRESH_S and not wake.is_set()
+            if is_routine and self._is_up_to_date():
+                continue
             wake.clear()
             renew_login = self._renew_login
             self._renew_login = False
             await self._refresh(renew_login=renew_login, is_routine=is_routine)
             if not self._renew_login:
                 self._connection.login_current.set()
+
+    def _is_up_to_date(self) -> bool:
+        """Whether the login is recent, and the voters are still in the term of the last refresh."""
+        trust = self._trust
+        heartbeats = filter(None, map(trust.directory.last, trust.voters_by_tag))
+        term = max((row.term for heartbeat in heartbeats for row in heartbeat.groups), default=None)
+        return bool(self._me.grants) and self._has_recent_login and term == self._refreshed_term
+
+    @property
+    def _has_recent_login(self) -> bool:
+        return 0 <= self._me.clock.now_ms() - self._last_login[1] < KEEP_LOGIN_MS
 
     async def _refresh(self, *, renew_login: bool, is_routine: bool = False) -> None:
         """Query the voters, and log in again if the login's permissions have changed."""
@@ -428,7 +446,7 @@ class Credentials:
         try:
             answer = await self._ask_again(
                 min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX),
-                may_keep_login=(is_routine or me.reporting.is_low) and not renew_login,
+                may_keep_login=(is_routine or me.reporting.may_be_low) and not renew_login,
             )
             changed = await self._install(answer)
             if changed or renew_login:
@@ -466,9 +484,8 @@ class Credentials:
 
     async def _ask_again(self, ask_s: float, *, may_keep_login: bool) -> MemberKeys:
         """The response has no login if the node can keep the one that it has."""
-        basis, saved_ms = self._last_login
-        is_recent = 0 <= self._me.clock.now_ms() - saved_ms < KEEP_LOGIN_MS
-        if is_recent and may_keep_login and not self._connection.transport.narrow:
+        basis, _ = self._last_login
+        if self._has_recent_login and may_keep_login and not self._connection.transport.narrow:
             answer = await self._ask_keys(ask_s, login=False)
             if _login_basis(answer) == basis:
                 return answer

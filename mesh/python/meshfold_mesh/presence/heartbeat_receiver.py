@@ -97,6 +97,9 @@ class HeartbeatReceiver:
         connection.transport.on_event(self._on_transport_event)
         trust.known_voters.on_change(self._follow_role)
         me.reporting.listeners.append(self._follow_rate)
+        #: since the node has last connected
+        self.has_heard_voter = False
+        me.reporting.needs.append(self._needs_fast_rate)
 
     async def start(self) -> None:
         """Subscribe to what a node of this role receives, and to nothing else. Idempotent."""
@@ -112,7 +115,16 @@ class HeartbeatReceiver:
     def _on_transport_event(self, event: TransportEvent) -> None:
         # A node logs in again when it becomes a voter, or stops being one.
         if event.kind == "connected":
+            self.has_heard_voter = False
             self._follow_role()
+
+    def _needs_fast_rate(self) -> bool:
+        """Whether it has heard no voter on this connection, or may be a clone."""
+        problems = self._diagnostics.problems.open()
+        is_clone = any(self._trust.sees_us_twice.values()) or any(
+            own.subject == OTHER_LIFE for own in problems
+        )
+        return is_clone or not self.has_heard_voter
 
     def _follow_rate(self) -> None:
         if self._me.reporting.is_low:
@@ -345,6 +357,11 @@ class HeartbeatReceiver:
         last = directory.last(sender.tag)
         if directory.heard(sender.tag, incarnation, heartbeat, difference) and former is not None:
             self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
+        if sender.tag in self._trust.voters_by_tag:
+            self.has_heard_voter = True
+            if self._me.reporting.is_low:
+                # One at the fast rate may have been in transit when the rate changed.
+                directory.expect_low_rate([sender.tag])
         self._bridges.on_tallies(Producer(sender.tag, incarnation), heartbeat.routes, difference)
         if heartbeat.closing:
             self._bridges.producer_ended(sender.tag, incarnation, clean=True)

@@ -49,6 +49,7 @@ def _fixed(heartbeat: Heartbeat) -> tuple[object, ...]:
         heartbeat.clones,
         heartbeat.start,
         heartbeat.wrap,
+        heartbeat.summary,
         heartbeat.closing,
     )
 

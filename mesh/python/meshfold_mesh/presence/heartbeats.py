@@ -38,6 +38,7 @@ from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter, 
 from meshfold_mesh.protocol.contacts import HEARTBEAT, FollowOwner, FollowOwnerResponse
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
+from meshfold_mesh.protocol.summary import NodeSummary
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity, Sealer
 
@@ -83,10 +84,15 @@ class Heartbeats:
         #: the failure that stops the node, if any. The node then reports no clean stop, so that the voters
         #: report it as missing
         self.failure = ""
+        #: returns what heartbeats at the low rate say about this node
+        self.summarize: Callable[[], NodeSummary | None] = lambda: None
         self._last: Heartbeat | None = None
         #: what an idle node must report at once, when that last changed, and when a heartbeat was last sent
         self._situation: tuple[object, ...] = ()
         self._changed_ms = self._sent_ms = 0
+        #: the same for the policy and the other nodes, and `Directory.revision` at the last heartbeat
+        self._surroundings = (0, 0)
+        self._sent_revision = 0
         self._beating: asyncio.Task[object] | None = None
         #: by the subjects that they are sent on
         self._streams: dict[tuple[str, ...], HeartbeatWriter] = {}
@@ -133,22 +139,25 @@ class Heartbeats:
             return True
         if self._me.clock.mono_ms() - self._sent_ms >= 1000 * self.interval_s:
             return True
-        return not self._is_idle() or announced(last.groups) != announced(self._groups())
+        # A voter that has restarted waits for one heartbeat.
+        has_news = last.low_rate and (
+            self._sent_revision != self._trust.directory.revision or last.summary != self.summarize()
+        )
+        return has_news or not self._is_idle() or announced(last.groups) != announced(self._groups())
 
     def _is_idle(self) -> bool:
         me = self._me
         trust = self._trust
-        situation = (
-            list(me.grants),
-            me.wrap_record,
-            trust.policy_epoch,
-            trust.directory.revision,
-            len(trust.starts.fenced),
-            len(self._bridges.outgoing),
+        situation = list(me.grants), me.wrap_record, len(trust.starts.fenced), len(self._bridges.outgoing)
+        # These change for all members at once, so a fleet must not leave the low rate for them.
+        surroundings = trust.policy_epoch, trust.directory.revision
+        has_changed = situation != self._situation or not (
+            me.reporting.is_low or surroundings == self._surroundings
         )
+        self._situation = situation
+        self._surroundings = surroundings
         is_needed = self._bridges.has_live_routes or (trust.is_voter and len(trust.known_voters.replicas) > 1)
-        if is_needed or situation != self._situation:
-            self._situation = situation
+        if is_needed or has_changed:
             self._changed_ms = me.clock.mono_ms()
         return me.clock.mono_ms() - self._changed_ms >= 1000 * IDLE_HEARTBEAT_S
 
@@ -187,6 +196,7 @@ class Heartbeats:
     def _beat(self, *, closing: bool) -> None:
         self._counter += 1
         self._sent_ms = self._me.clock.mono_ms()
+        self._sent_revision = self._trust.directory.revision
         self._last = self._compose(self._counter, closing)
         # A stream is kept only if its heartbeat was sent.
         streams = self._streams if self._introduced == self._me.identity.raw else {}
@@ -216,6 +226,7 @@ class Heartbeats:
         """Build the full heartbeat. `Contacts` filters it for each recipient."""
         me = self._me
         is_idle = self._is_idle()
+        is_low_rate = is_idle and me.reporting.is_low
         return Heartbeat(
             name=me.identity.name,
             grants=[grant.raw for grant in me.grants.values()],
@@ -229,7 +240,8 @@ class Heartbeats:
             start=me.start_record.raw if me.start_record is not None else b"",
             wrap=me.wrap_record,
             idle=is_idle,
-            low_rate=is_idle and me.reporting.is_low,
+            low_rate=is_low_rate,
+            summary=self.summarize() if is_low_rate else None,
             closing=closing,
             newest_level=NEWEST_LEVEL,
         )

@@ -6,7 +6,8 @@ The full list is fetched when it is first needed. After that, only changes are s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
@@ -15,6 +16,7 @@ from meshfold_mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX, Directory
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.member_list import PAGE_MAX, WAIT_S, MemberList, MemberListDelta
 from meshfold_mesh.protocol.discovery import ALIVE, MemberChanges, MemberListVersion
+from meshfold_mesh.protocol.summary import NodeSummary
 from meshfold_security import Identity
 
 __all__ = ("MemberSubscriber", "Membership")
@@ -37,6 +39,8 @@ class Membership(NamedTuple):
     offline: Sequence[str] = ()
     #: the names of the living members that have an `offline_max`
     intermittent: Collection[str] = ()
+    #: by name: the living members that report in their heartbeats that they are healthy
+    healthy: Mapping[str, NodeSummary] = MappingProxyType({})
 
 
 class MemberSubscriber:
@@ -120,4 +124,5 @@ class MemberSubscriber:
             sorted(entry.name for entry in entries if entry.state == state) for state in ("silent", "offline")
         )
         intermittent = {admit(entry.identity).name for entry in entries if entry.may_be_offline}
-        return Membership(living, silent, True, offline, intermittent)
+        healthy = {admit(entry.identity).name: entry.summary for entry in entries if entry.summary}
+        return Membership(living, silent, True, offline, intermittent, healthy)

@@ -28,6 +28,7 @@ from meshfold_mesh.protocol.waiting import (
     waiting_problem,
 )
 from meshfold_native import known_routes, waiting_origins
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 
 __all__ = ("WaitingOrigins",)
 
@@ -36,7 +37,7 @@ REUSED_MS: Final = 1000
 #: Seconds that a report waits for the voters to name a producer.
 LOOKUP_S: Final = 0.5
 #: The maximum names of producers that are remembered. The oldest is evicted first.
-NAMES_MAX: Final = 4096
+NAMES_MAX: Final = MESH_MEMBERS_MAX
 KEY_CHARS_MAX: Final = 128
 
 

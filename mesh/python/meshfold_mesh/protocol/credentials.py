@@ -89,6 +89,10 @@ class MemberKeys(KeyDelivery, frozen=True):
     voters: list[bytes]
     #: how long its roles let it be offline
     offline_max_ms: Count = 0
+    #: whether one of them asks for the fast reporting rate
+    has_fast_rate: bool = False
+    #: the Raft term of the responding leader
+    term: Count = 0
 
 
 class RelayKeys(Record, frozen=True):

@@ -22,6 +22,7 @@ from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import Report, SavedTask, TaskRow
 from meshfold_mesh.protocol.route_rows import Rows
 from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.protocol.summary import NodeSummary
 
 __all__ = (
     "DISK_BYTES_MIN",
@@ -85,7 +86,10 @@ _LISTED_KINDS: Final = frozenset(
 
 
 def findings(
-    reports: Mapping[str, Report], silent: Iterable[str] = (), voters: Collection[str] | None = None
+    reports: Mapping[str, Report],
+    silent: Iterable[str] = (),
+    voters: Collection[str] | None = None,
+    healthy: Mapping[str, NodeSummary] | None = None,
 ) -> list[Problem]:
     """Return the distinct problems in the reports, errors first and then sorted by text.
 
@@ -94,6 +98,7 @@ def findings(
     :param voters: the voters' names, taken from their signed identities. Only voters may report problems of
         other nodes. Pass None for the reports of your own nodes: they are then trusted, and no conclusions
         are drawn about the rest of the mesh
+    :param healthy: by name, the nodes that were not queried because they are healthy
     """
     problems = [
         Problem(ProblemKind.UNANSWERED, text.partition(":")[0], "", f"no response from {text}")
@@ -112,7 +117,7 @@ def findings(
     problems += _of_consumers(reports)
     if voters is not None:
         problems += _of_voters(reports, voters)
-        problems += _of_versions(reports)
+        problems += _of_versions({**(healthy or {}), **reports})
         problems += _of_format_level(reports, voters)
         problems += _of_elections(reports, voters, all_answered=all_answered)
     return sorted(_distinct(problems), key=lambda problem: (problem.severity != "error", problem.line))
@@ -309,7 +314,7 @@ def _of_spans(report: Report) -> Iterator[Problem]:
         yield Problem(ProblemKind.SPANS, name, "", f"{name}: spans were lost: {lost}", fix, "warning")
 
 
-def _of_versions(reports: Mapping[str, Report]) -> Iterator[Problem]:
+def _of_versions(reports: Mapping[str, Report | NodeSummary]) -> Iterator[Problem]:
     """Yield version differences as warnings, because every rolling upgrade has them for a while."""
     programs: dict[str, dict[str, list[str]]] = {}
     for name, report in sorted(reports.items()):

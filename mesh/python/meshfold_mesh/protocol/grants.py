@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Final, Literal
 
 import msgspec
 
 from meshfold_mesh.protocol.access import Access, Administers, Derived, Stored
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
-from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
+from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery
+from meshfold_mesh.protocol.policy import KEY_CHANGE_S, SignedChange
 from meshfold_security import Grant
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 
 __all__ = (
+    "GRANTS_MAX",
     "GRANT_ISSUE",
     "GRANT_LIST",
     "GRANT_REVOKE",
@@ -29,11 +33,15 @@ __all__ = (
     "LinkCapability",
     "RevokeGrant",
     "ShowGrant",
+    "list_grants",
     "patterns_of",
 )
 
 #: The reason why a node has a grant.
 GrantSource = Literal["invitation", "rules", "temporary"]
+
+#: The maximum grants in the control log. Further ones are rejected as `limit`.
+GRANTS_MAX: Final = 8 * MESH_MEMBERS_MAX
 
 
 class CapabilityRow(Record, frozen=True):
@@ -60,9 +68,24 @@ class GrantRow(Record, frozen=True):
 
 
 class GrantList(Record, frozen=True):
-    """The grants that the requester holds or administers."""
+    """A page of the grants that the requester holds or administers."""
 
     grants: list[GrantRow]
+    #: see `PageQuery`; empty on the last page
+    next: str = ""
+
+
+async def list_grants(ask: Callable[..., Awaitable[GrantList]]) -> list[GrantRow]:
+    """Return the grants from all pages, by id. Errors of `ask(call, request)` propagate."""
+    grants: list[GrantRow] = []
+    query = PageQuery()
+    for _ in range(GRANTS_MAX // PAGE_RECORDS_MAX + 1):
+        page = await ask(GRANT_LIST, query)
+        grants += page.grants
+        if not page.next:
+            break
+        query = PageQuery(page.next)
+    return grants
 
 
 class ShowGrant(Record, frozen=True):
@@ -143,7 +166,7 @@ def patterns_of(grant: Grant) -> tuple[str, ...]:
 
 GRANT_LIST: Final = Call(
     "grants",
-    Empty,
+    PageQuery,
     GrantList,
     answered_by="leader",
     timeout_s=10.0,
@@ -183,7 +206,7 @@ GRANT_REVOKE: Final = Call(
     RevokeGrant,
     SignedChange[GrantRevocation],
     answered_by="leader",
-    timeout_s=10.0,
+    timeout_s=KEY_CHANGE_S,
     repeatable=True,
     changes_mesh=True,
     access=Access(Administers("change grants", Stored("the routes of the grant `id`"))),

@@ -10,7 +10,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.access import Access, Administers, Derived, Either, OnRoutes, Owns, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
-from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_mesh.protocol.policy import KEY_CHANGE_S, SignedChange
 from meshfold_security.capability import check_pattern
 from meshfold_security.key_tree import path_of
 
@@ -163,7 +163,7 @@ KEY_ROTATE: Final = Call(
     RotateKey,
     SignedChange[Rotation],
     answered_by="leader",
-    timeout_s=10.0,
+    timeout_s=KEY_CHANGE_S,
     repeatable=True,
     changes_mesh=True,
     access=Access(Administers("rotate keys", Derived("`route`", _rotated_patterns))),

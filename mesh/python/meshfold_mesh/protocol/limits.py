@@ -11,6 +11,7 @@ from typing import Final
 from meshfold_core.budget import Limit
 from meshfold_core.errors import QueueFull, TooLarge
 from meshfold_mesh.protocol.paging import ROUTES_MAX
+from meshfold_security.capacity import MESH_ROUTES_MAX
 
 __all__ = (
     "API_OPEN_REQUESTS",
@@ -87,7 +88,7 @@ RELAYED_REQUESTS: Final = _of_role(Limit("relayed_requests", "relayed key reques
 _REMOVE_UNUSED: Final = "remove what is unused with `meshfold route purge` and `meshfold consumer unregister`"
 #: With its copies and caches, a record takes up to seven times its size in the leader's memory.
 RECORD_BYTES: Final = _of_role(
-    Limit("record_bytes", "bytes of records", 64 * _MIB, total=128 * _MIB, fix=_REMOVE_UNUSED, error=TooLarge)
+    Limit("record_bytes", "bytes of records", 64 * _MIB, total=512 * _MIB, fix=_REMOVE_UNUSED, error=TooLarge)
 )
 LIVE_RECORD_BYTES: Final = _of_role(
     Limit(
@@ -111,7 +112,7 @@ ROUTES: Final = _of_role(
         "routes",
         "durable routes",
         ROUTES_MAX // 2,
-        total=ROUTES_MAX,
+        total=MESH_ROUTES_MAX,
         fix=f"use keys instead of routes, {_REMOVE_UNUSED}",
         error=TooLarge,
     )

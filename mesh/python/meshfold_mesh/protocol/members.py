@@ -5,6 +5,7 @@ Ids are in hex.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal
 
 from meshfold_core.errors import ConfigError
@@ -13,7 +14,9 @@ from meshfold_core.record_codec import EarlierShape
 from meshfold_mesh.protocol.access import Access, Administers, Either, Holds, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.gateways import RolloutState
-from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_mesh.protocol.paging import PageQuery
+from meshfold_mesh.protocol.policy import KEY_CHANGE_S, SignedChange
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 
 __all__ = (
     "INVITE_LIST",
@@ -40,6 +43,7 @@ __all__ = (
     "RetiredMember",
     "RetirementGaps",
     "WithdrawInvite",
+    "list_members",
 )
 
 #: The routes in each list of `RetirementGaps`.
@@ -88,9 +92,21 @@ class RecordedMember(Record, frozen=True):
 
 
 class RecordedMembers(Record, frozen=True):
-    """Every member in the control log, by name."""
+    """A page of the members in the control log."""
 
     nodes: list[RecordedMember]
+    #: see `PageQuery`; empty on the last page
+    next: str = ""
+
+
+async def list_members(ask: Callable[..., Awaitable[RecordedMembers]]) -> list[RecordedMember]:
+    """Return the members from all pages, by name. Errors of `ask(call, request)` propagate."""
+    page = await ask(MEMBER_LIST, PageQuery())
+    members = list(page.nodes)
+    while page.next and len(members) < 2 * MESH_MEMBERS_MAX and page.nodes:
+        page = await ask(MEMBER_LIST, PageQuery(page.next))
+        members += page.nodes
+    return sorted(members, key=lambda member: (member.name, member.id))
 
 
 class MemberSelector(ChangeRequest, frozen=True):
@@ -204,7 +220,7 @@ MEMBER: Final = Call(
 )
 MEMBER_LIST: Final = Call(
     "members",
-    Empty,
+    PageQuery,
     RecordedMembers,
     answered_by="leader",
     timeout_s=10.0,
@@ -228,7 +244,7 @@ MEMBER_RETIRE: Final = Call(
     RetireMember,
     SignedChange[RetiredMember],
     answered_by="leader",
-    timeout_s=10.0,
+    timeout_s=KEY_CHANGE_S,
     repeatable=True,
     changes_mesh=True,
     access=Access(Administers("retire a member")),

@@ -11,8 +11,19 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 
 from meshfold_core.errors import TransportTimeout
+from meshfold_mesh.protocol.call import Record
 
-__all__ = ("PAGE_ROUTES_MAX", "ROUTES_MAX", "WRITTEN_MAX", "ListingDeadline", "Page", "RouteName", "pages")
+__all__ = (
+    "PAGE_RECORDS_MAX",
+    "PAGE_ROUTES_MAX",
+    "ROUTES_MAX",
+    "WRITTEN_MAX",
+    "ListingDeadline",
+    "Page",
+    "PageQuery",
+    "RouteName",
+    "pages",
+)
 
 T = TypeVar("T")
 
@@ -31,6 +42,17 @@ ROWS_S_MAX: Final = 120.0
 #: An address, or a use as `FORM ADDRESS`.
 RouteName = Annotated[str, msgspec.Meta(max_length=300)]
 Page = Annotated[list[T], msgspec.Meta(max_length=PAGE_ROUTES_MAX)]
+
+
+#: The members or grants in one response.
+PAGE_RECORDS_MAX: Final = 128
+
+
+class PageQuery(Record, frozen=True):
+    """Requests the next page of members or grants."""
+
+    #: `next` of the last page; empty for the first
+    after: Annotated[str, msgspec.Meta(max_length=128)] = ""
 
 
 def pages(entries: list[T]) -> Iterator[list[T]]:

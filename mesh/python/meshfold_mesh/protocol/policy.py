@@ -14,6 +14,7 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
 
 __all__ = (
     "KEYS_PAGE_MAX",
+    "KEY_CHANGE_S",
     "NEW_KEYS_MAX",
     "POLICY_SIGN",
     "VOTER_KEYS",
@@ -29,6 +30,8 @@ ChangeT = TypeVar("ChangeT")
 
 #: The maximum keys in one request. They fit in one message, and writing them does not delay an election.
 KEYS_PAGE_MAX: Final = 32
+#: The timeout of a call after which each member gets a key packet. One takes about a millisecond.
+KEY_CHANGE_S: Final = 60.0
 #: The maximum new keys in one policy record.
 NEW_KEYS_MAX: Final = 8192
 

@@ -18,6 +18,7 @@ from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.field_types import FormatLevel
 from meshfold_mesh.protocol.paging import Page, RouteName
 from meshfold_mesh.protocol.remote_errors import ErrorRecord
+from meshfold_mesh.protocol.summary import NodeSummary
 
 __all__ = (
     "SHORT_TEXT_MAX",
@@ -108,6 +109,8 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     idle: bool = False
     #: with `idle`: True if the next one follows after `LOW_RATE_S`
     low_rate: bool = False
+    #: None unless `low_rate` is set. A delta omits it
+    summary: NodeSummary | None = None
     #: True for the last heartbeat of a clean stop; its counters are final
     closing: bool = False
     #: anchor of the hash chain whose links repeat this heartbeat

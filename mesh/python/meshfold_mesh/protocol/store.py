@@ -17,10 +17,11 @@ from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.access import Access, Administers, Holds, OnRoutes, UsesStore, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.expired_run import ExpiredRun
-from meshfold_mesh.protocol.paging import ROUTES_MAX, Page, RouteName
+from meshfold_mesh.protocol.paging import Page, RouteName
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.store_summary import StoreSummary
 from meshfold_mesh.protocol.supersessions import Supersessions
+from meshfold_security.capacity import MESH_ROUTES_MAX
 
 __all__ = (
     "CREDIT_BYTES",
@@ -41,6 +42,7 @@ __all__ = (
     "DURABLE_WRITER_ADDED",
     "EXPIRED_WRITERS_MAX",
     "FOLLOWED_MAX",
+    "PARTS_MAX",
     "PULL_BYTES_MAX",
     "PULL_ENTRIES_MAX",
     "PULL_UNUSED_S",
@@ -49,6 +51,7 @@ __all__ = (
     "SIZE_BYTES_MIN",
     "STREAM_REPLICAS",
     "WRITERS_TOLD_MAX",
+    "ConsumerPart",
     "DeclareResponse",
     "DeclareRoute",
     "ExpiredWriter",
@@ -101,6 +104,8 @@ EXPIRED_WRITERS_MAX: Final = 32
 #: The largest batch of a pull consumer, and the seconds without a request after which the server
 #: removes the consumer.
 PULL_ENTRIES_MAX: Final = 8192
+#: The limit of `FollowResponse.parts`.
+PARTS_MAX: Final = 15
 PULL_BYTES_MAX: Final = 64 * 1024 * 1024
 PULL_UNUSED_S: Final = 60
 
@@ -470,6 +475,16 @@ class GenerationQuery(Record, frozen=True):
     route: str
 
 
+class ConsumerPart(Record, frozen=True):
+    """A pull consumer of one of the routes of a query."""
+
+    #: takes the place of the query's `inbox`
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    backlog: int
+    #: the last message that the stream's leader had for it
+    end_seq: Count
+
+
 class FollowResponse(Record, frozen=True):
     """A new JetStream consumer."""
 
@@ -492,6 +507,8 @@ class FollowResponse(Record, frozen=True):
     is_temporary: bool = False
     #: the retired writers of which an operator has confirmed that they have no unsent events
     confirmed: list[_Tag] = []
+    #: If there are any, the reader merges these in place of one pull consumer, up to the message `end_seq`.
+    parts: Annotated[list[ConsumerPart], msgspec.Meta(max_length=PARTS_MAX)] = []
 
 
 class TrimRequest(ChangeRequest, frozen=True):
@@ -554,7 +571,7 @@ async def list_routes(
 ) -> list[ListedRoute]:
     """Return the routes from all pages of `durable_routes`. Errors of `ask` propagate."""
     listed: list[ListedRoute] = []
-    while len(listed) < ROUTES_MAX:
+    while len(listed) < MESH_ROUTES_MAX:
         page = await ask(msgspec.structs.replace(query, after=listed[-1].address) if listed else query)
         listed += page.routes
         if not page.more or not page.routes:

@@ -11,6 +11,7 @@ the local one is wrong. Queries are less frequent while the timestamps of the he
 from __future__ import annotations
 
 import asyncio
+from itertools import islice
 from typing import Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
@@ -138,7 +139,7 @@ class ClockCheck:
         """Compare the clocks now, ignoring nodes that do not respond."""
         suspects = dict(self._suspects)
         # A single voter with a wrong clock rejects every heartbeat, so it can compare only with the suspects.
-        members = self._directory.present()
+        members = islice(self._directory.present(), MEMBERS_MAX)
         others = self._others or [*suspects.values(), *members][: MEMBERS_MAX + len(suspects)]
         asked = {other.tag: other for other in (*others, *suspects.values())}
         base_ms = self._base_ms()

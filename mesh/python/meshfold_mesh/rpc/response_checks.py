@@ -21,16 +21,16 @@ from meshfold_mesh.protocol.event_search import FoundEvent, FoundEvents
 from meshfold_mesh.protocol.lineage import Cause, check_depth
 from meshfold_mesh.protocol.local_routes import LocalRoute
 from meshfold_mesh.protocol.node_queries import AuditTail, LatestEvent, Previews
-from meshfold_mesh.protocol.paging import ROUTES_MAX
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.protocol.route_rows import RouteRow, Rows
 from meshfold_mesh.protocol.traces import Trace
 from meshfold_security import GrantStore, Identity
+from meshfold_security.capacity import MESH_ROUTES_MAX
 
 __all__ = ("check_response",)
 
 #: The size of the cache of parsed routes. A live view receives the same routes in every response.
-ADDRESSES_MAX: Final = ROUTES_MAX
+ADDRESSES_MAX: Final = MESH_ROUTES_MAX
 _address = lru_cache(ADDRESSES_MAX)(Address.parse)
 
 _OWNING: Final = (Action.OWN,)

@@ -44,6 +44,7 @@ _ROLE_KEYS: Final = (
     "store",
     "dormant_after",
     "offline_max",
+    "reporting_rate",
     "gateway",
     "budgets",
 )
@@ -137,6 +138,9 @@ class _Parser(Document):
                 (*place, "reads_since"),
                 "reads_since applies to the routes of `reads`, but this role has none",
             )
+        if table.get("reporting_rate", "fast") != "fast":
+            fix = "without the key, a node uses the low rate whenever it can"
+            raise self.error((*place, "reporting_rate"), 'reporting_rate can only be "fast"', fix)
         if "gateway" in table and "until" in table:
             fix = "assign the file with another role"
             raise self.error((*place, "until"), "a role with a gateway file cannot expire", fix)
@@ -150,6 +154,7 @@ class _Parser(Document):
             store_bytes=self._size_bytes((*place, "store"), table.get("store")),
             dormant_after_ms=self._duration_ms((*place, "dormant_after"), table.get("dormant_after")),
             offline_max_ms=self._duration_ms((*place, "offline_max"), table.get("offline_max")),
+            has_fast_rate="reporting_rate" in table,
             gateway=parse_paths(self, (*place, "gateway"), table.get("gateway", [])),
             budgets=parse_budgets(self, place, table, ROLE_LIMITS),
         )

@@ -77,6 +77,8 @@ class Role:
     store_bytes: int | None = None
     dormant_after_ms: int | None = None
     offline_max_ms: int | None = None
+    #: whether its nodes never use the low reporting rate
+    has_fast_rate: bool = False
     #: the path of its gateway file, and then those of the files that this refers to
     gateway: tuple[str, ...] = ()
     #: the name and the amount of each raised budget
@@ -124,6 +126,8 @@ class Role:
             yield f"dormant after {duration_text(self.dormant_after_ms)}"
         if self.offline_max_ms is not None:
             yield f"offline for up to {duration_text(self.offline_max_ms)}"
+        if self.has_fast_rate:
+            yield "fast reporting rate"
         if self.gateway:
             yield f"gateway {self.gateway[0]}"
 
@@ -229,6 +233,10 @@ class MeshRules:
     def offline_max_ms(self, node: str) -> int:
         """Return the longest `offline_max` among a node's roles, or 0 if none sets it."""
         return max((role.offline_max_ms or 0 for role in self.roles_of(node)), default=0)
+
+    def has_fast_rate(self, node: str) -> bool:
+        """Return whether any role of a node asks for the fast reporting rate."""
+        return any(role.has_fast_rate for role in self.roles_of(node))
 
 
 #: The rules of a mesh before any are applied.

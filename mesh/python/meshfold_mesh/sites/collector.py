@@ -17,7 +17,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.durable import ReaderOffset
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.client.vouchers import Vouchers
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, is_from_voter, is_statement

@@ -45,7 +45,7 @@ from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.store_catalog import generation_version
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog, generation_version
 from meshfold_security import Grant, Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")
@@ -84,6 +84,7 @@ class Control:
         self.enrol_keys = EnrolKeys(authority.issuer, policy_store.tree.store, log)
         self.invites = InviteLog(log, self.enrol_keys)
         self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
+        self.catalog = StoreCatalog(log, self.rules)
         self.renewal = CredentialRenewal(
             context=me.context,
             clock=me.clock,

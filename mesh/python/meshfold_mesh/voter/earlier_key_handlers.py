@@ -94,11 +94,10 @@ class EarlierKeyHandlers:
 
     def _has_predecessor(self, sender: Identity, address: Address) -> bool:
         """Return whether a node may publish on a route that a retired member with its name has written."""
-        from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 
         if not self._book.probe(sender.tag, Action.OWN, address).allowed:
             return False
-        writers = StoreCatalog(self._control.log, self._control.rules).writers(address.text)
+        writers = self._control.catalog.writers(address.text)
         return any(tag.hex() in writers for tag in self._control.members.predecessors(sender.name))
 
     def _has_latest_values(self, address: Address, epochs: tuple[int, ...], *, is_limited: bool) -> bool:
@@ -108,9 +107,8 @@ class EarlierKeyHandlers:
 
         :param is_limited: whether the reader's grant names a time from which it may read
         """
-        from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 
-        catalog = StoreCatalog(self._control.log, self._control.rules)
+        catalog = self._control.catalog
         record = catalog.route(address.text)
         head = catalog.head_of(address.text)
         if record is None or head is None or not has_snapshots(record.delivery):

@@ -93,7 +93,7 @@ class LogHandlers:
     async def submit(self, sender: Identity, request: LogCommand) -> CommitResult:
         """Handle `log_submit`: commit a change. Its id makes the query idempotent."""
         op = Op.__members__.get(request.op)
-        if op is None:
+        if op is None or op is Op.PUT_MANY:
             raise WiringError(f"no operation {request.op[:60]!r}", item="op")
         key = request.key
         check_size(

@@ -22,10 +22,10 @@ from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.members import (
     MEMBER,
-    MEMBER_LIST,
     MEMBER_RETIRE,
     MemberName,
     RetireMember,
+    list_members,
 )
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import (
@@ -218,7 +218,7 @@ class VoterAdmin:
     async def _check_known(self, name: str) -> None:
         """Reject a name that no member has ever had, because it is probably misspelled."""
         if all(voter.name != name for voter in self._known.replicas.values()):
-            members = (await self._voter_client.ask(MEMBER_LIST, NOTHING)).nodes
+            members = await list_members(self._voter_client.ask)
             if all(row.name != name for row in members):
                 raise ConfigError(f"no voter named {name!r}", fix="`meshfold voter ls` lists them", item=name)
 

@@ -260,7 +260,7 @@ class VoterRole:
         policy = control.policy_store.heartbeat_confirmation()
         return [structs.replace(control.status(), streams=self.services.store.positions(), policy=policy)]
 
-    def silent_members(self) -> list[str]:
+    def silent_members(self) -> list[Identity]:
         """The members that a voter does not hear any more.
 
         Empty on other nodes, which do not receive all heartbeats.

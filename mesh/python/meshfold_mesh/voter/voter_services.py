@@ -93,7 +93,7 @@ class VoterServices:
             handlers=responder,
             notify=lambda *notice: scope.isolate("notifying a member", self._notify(*notice)),
             log=control.log,
-            rules=control.rules,
+            catalog=control.catalog,
         )
         self.backups = BackupSchedule(me, trust)
         leader = LeaderHandlers(responder, control)

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final, Literal, NoReturn
 import typer
 
 from meshfold_mesh.protocol.call import NOTHING, Record
-from meshfold_mesh.protocol.grants import GRANT_LIST, GrantRow
+from meshfold_mesh.protocol.grants import GrantRow, list_grants
 from meshfold_mesh.protocol.keys import KEY_LIST
-from meshfold_mesh.protocol.members import INVITE_LIST, MEMBER_LIST
+from meshfold_mesh.protocol.members import INVITE_LIST, list_members
 from meshfold_mesh.protocol.report import Report
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation
@@ -62,8 +62,8 @@ def show_expiry(call: Invocation) -> NoReturn:
 async def _expiry_of(node: Node) -> Expiry:
     now_ms = time.time_ns() // 1_000_000
     invites = (await node.admin.query(INVITE_LIST, NOTHING)).invites
-    members = [row for row in (await node.admin.query(MEMBER_LIST, NOTHING)).nodes if not row.retired]
-    grants = (await node.admin.query(GRANT_LIST, NOTHING)).grants
+    members = [row for row in await list_members(node.admin.query) if not row.retired]
+    grants = await list_grants(node.admin.query)
     rotation_ms = (await node.admin.query(KEY_LIST, NOTHING)).next_rotation_ms
     responses = await node.diagnostics.inspector.reports()
     ends = [

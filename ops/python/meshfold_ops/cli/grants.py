@@ -13,16 +13,15 @@ import typer
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.address import Address, unescape_token
 from meshfold_core.model.registry import Action
-from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.grants import (
     GRANT_ISSUE,
-    GRANT_LIST,
     GRANT_SHOW,
     GrantDetails,
     GrantIssued,
     GrantRow,
     IssueGrant,
     ShowGrant,
+    list_grants,
 )
 from meshfold_mesh.protocol.node_queries import EXPLAIN, ExplainQuery
 from meshfold_ops.cli.keys import epochs_of
@@ -73,8 +72,8 @@ def ls(call: Invocation) -> None:
     Example: meshfold grant ls
     """
 
-    listing = call.run(lambda node: node.admin.query(GRANT_LIST, NOTHING))
-    call.emit(listing, lambda listing: [grant_line(grant) for grant in listing.grants])
+    grants = call.run(lambda node: list_grants(node.admin.query))
+    call.emit({"grants": grants}, lambda _: list(map(grant_line, grants)))
 
 
 def grant_line(grant: GrantRow) -> str:

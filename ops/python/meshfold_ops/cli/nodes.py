@@ -8,20 +8,18 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.members import (
     MEMBER_APPROVE,
-    MEMBER_LIST,
     MEMBER_REMOVE,
     MEMBER_RETIRE,
     NODE_DECIDE,
     ChooseCopy,
     MemberSelector,
     RecordedMember,
-    RecordedMembers,
     RejectedCopies,
     RetiredMember,
     RetireMember,
+    list_members,
 )
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.revisions import revision_text
@@ -52,16 +50,17 @@ def ls(call: Invocation) -> None:
     Example: meshfold node ls
     """
 
-    def lines(response: RecordedMembers) -> list[str]:
+    def lines(members: list[RecordedMember]) -> list[str]:
         return [
             f"{row.name:<16} {row.id}  {_state(row):<8}{' voter' if row.voter else ''}"
             f" identity until {time.strftime('%Y-%m-%d', time.gmtime(row.not_after_ms / 1000))}"
             + ("  (within offline_max)" if row.may_be_offline and _state(row) == "offline" else "")
             + revision_text(row)
-            for row in response.nodes
+            for row in members
         ]
 
-    call.emit(call.run(lambda node: node.admin.query(MEMBER_LIST, NOTHING)), lines)
+    members = call.run(lambda node: list_members(node.admin.query))
+    call.emit({"nodes": members}, lambda _: lines(members))
 
 
 @on_mesh

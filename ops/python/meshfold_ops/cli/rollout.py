@@ -21,7 +21,7 @@ from meshfold_mesh.protocol.gateways import (
     GatewayFiles,
     NeededPermission,
 )
-from meshfold_mesh.protocol.members import MEMBER_LIST, RecordedMember
+from meshfold_mesh.protocol.members import RecordedMember, list_members
 from meshfold_mesh.protocol.rules import Revision, RulesPlan, RulesText
 from meshfold_mesh.rules import MeshRules, parse_rules
 from meshfold_mesh.rules.gateways import files_by_role, is_for, variables_of
@@ -77,7 +77,7 @@ class GatewayChange:
 
     async def check(self, node: Node, plan: RulesPlan) -> list[NodeOutcome]:
         """Ask each member that gets another file, or does not run its present one."""
-        members = (await node.admin.query(MEMBER_LIST, NOTHING)).nodes if self.by_role else []
+        members = await list_members(node.admin.query) if self.by_role else []
         slots = asyncio.Semaphore(CHECKS_MAX)
 
         async def check(member: RecordedMember, content: GatewayFiles) -> NodeOutcome:
@@ -164,7 +164,7 @@ async def wait_for_rollout(node: Node, wait_s: float) -> list[NodeOutcome]:
     # A node that restarts for its revision is offline for a moment.
     awaited: set[str] = set()
     while True:
-        members = [own for own in (await node.admin.query(MEMBER_LIST, NOTHING)).nodes if not own.retired]
+        members = [own for own in await list_members(node.admin.query) if not own.retired]
         awaited.update(own.id for own in members if own.alive and wait_s)
         if loop.time() >= end_s or not any(own.gateway == "pending" and own.id in awaited for own in members):
             assigned = (member for member in members if member.gateway != "unassigned")

@@ -6,16 +6,18 @@ import asyncio
 import shutil
 import sys
 import textwrap
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
 from msgspec import field
 
 from meshfold_core.errors import ConfigError, MeshfoldError
-from meshfold_mesh.protocol.call import NOTHING, Record
+from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.leaders import GroupState, control_of, groups_of
-from meshfold_mesh.protocol.members import MEMBER_LIST
+from meshfold_mesh.protocol.members import list_members
 from meshfold_mesh.protocol.problem import Problem, lines_of
+from meshfold_mesh.protocol.report import Report
+from meshfold_mesh.protocol.summary import NodeSummary
 from meshfold_mesh.route_lookup.responses import require_response
 from meshfold_ops.cli.audit_flow import show_flow
 from meshfold_ops.cli.exceptions import show_exceptions
@@ -29,9 +31,13 @@ if TYPE_CHECKING:
 
 __all__ = ("NodeLine", "Status", "screen_of", "status", "status_of")
 
+#: Up to this many healthy nodes are queried anyway, because one that has just failed counts as healthy until
+#: its heartbeat is overdue.
+HEALTHY_QUERIED_MAX: Final = 16
+
 
 class NodeLine(Record, frozen=True):
-    """A node that responded."""
+    """A node that responded, or whose heartbeats say that it is healthy."""
 
     name: str
     id: str
@@ -130,32 +136,31 @@ def _show_checks(call: Invocation, monitor: str | None) -> NoReturn:
 
 
 async def status_of(node: Node) -> Status:
-    """Query all nodes for their status.
+    """Query the nodes for their status. In a fleet, the heartbeats of healthy devices stand in for them.
 
     :raises TransportTimeout: if no node responds
     """
     inspector = node.diagnostics.inspector
-    responses, _ = await asyncio.gather(inspector.reports(), inspector.compare_clocks())
+    lines: dict[str, NodeLine] = {}
+    healthy: dict[str, NodeSummary] = {}
+
+    async def query() -> Responses[Report]:
+        peers = await inspector.peers()
+        if len(peers.healthy) <= HEALTHY_QUERIED_MAX:
+            return await inspector.reports(peers)
+        for name in peers.healthy.keys() & peers.by_name.keys():
+            healthy[name] = peers.healthy[name]
+            lines[name] = _line_of(name, peers.by_name[name].identity.tag.hex(), healthy[name], {})
+        return await inspector.reports(peers.without_healthy())
+
+    responses, _ = await asyncio.gather(query(), inspector.compare_clocks())
     reports = require_response(responses).answers
-    problems = await mesh_problems(node, responses)
+    lines |= {name: _line_of(own.name, own.id, own, own.rejected) for name, own in reports.items()}
+    problems = await mesh_problems(node, responses, healthy=healthy)
     groups = groups_of(reports, inspector.voters)
     return Status(
         mesh=node.admin.context.mesh,
-        nodes=[
-            NodeLine(
-                report.name,
-                report.id,
-                report.incarnation,
-                report.pid,
-                report.rejected,
-                report.server,
-                report.version,
-                report.app,
-                report.app_version,
-                report.revision,
-            )
-            for report in reports.values()
-        ],
+        nodes=[lines[name] for name in sorted(lines)],
         servers=len(node.admin.context.url.split(",")),
         groups=groups,
         problems=lines_of(problems, "error"),
@@ -167,13 +172,19 @@ async def status_of(node: Node) -> Status:
     )
 
 
+def _line_of(name: str, node_id: str, own: Report | NodeSummary, rejected: dict[str, int]) -> NodeLine:
+    versions = own.version, own.app, own.app_version, own.revision
+    return NodeLine(name, node_id, own.incarnation, own.pid, rejected, own.server, *versions)
+
+
 async def _revisions_of(node: Node, names: tuple[str, ...]) -> dict[str, int]:
     try:
-        members = (await node.admin.query(MEMBER_LIST, NOTHING)).nodes if names else []
+        members = await list_members(node.admin.query) if names else []
     except MeshfoldError:
         # The other lines report why the voters do not respond.
         return {}
-    wanted = (own for own in members if own.name in names and not own.retired)
+    offline = set(names)
+    wanted = (own for own in members if own.name in offline and not own.retired)
     return {own.name: own.revision for own in wanted if own.revision is not None}
 
 

@@ -18,7 +18,7 @@ from meshfold_core.query.rows import QueryResponse
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import NOTHING, Record
 from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
-from meshfold_mesh.protocol.grants import GRANT_LIST
+from meshfold_mesh.protocol.grants import GrantList, list_grants
 from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.link_report import LinkReport
 from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
@@ -75,7 +75,7 @@ def feeds_of(node: Node, poller: MeshPoller) -> dict[str, Feed]:
         "link": lambda subject: _every(2.0, partial(_link, node, subject)),
         "credit": lambda subject: _every(1.0, partial(_credit, node, subject)),
         "why": partial(_why, node),
-        "grants": lambda _: _every(3.0, lambda: node.admin.query(GRANT_LIST, NOTHING)),
+        "grants": lambda _: _every(3.0, partial(_grants, node)),
         "denials": lambda _: _every(5.0, partial(_denials, node)),
         "consumers": partial(consumers_feed, node),
         "consumer": partial(consumer_feed, node),
@@ -121,6 +121,10 @@ async def _credit(node: Node, subject: str) -> QueryResponse:
 async def _link(node: Node, subject: str) -> LinkReport:
     runner, _, site = subject.partition(" ")
     return await node.admin.query(LINK_SHOW, SiteQuery(site), node=runner)
+
+
+async def _grants(node: Node) -> GrantList:
+    return GrantList(await list_grants(node.admin.query))
 
 
 async def _denials(node: Node) -> _Denials:

@@ -22,11 +22,11 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.base.clock_offset import ahead_ms
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.introspection.inspector import Peer
-from meshfold_mesh.protocol.call import NOTHING, Responses
+from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
 from meshfold_mesh.protocol.leaders import groups_of
 from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
-from meshfold_mesh.protocol.members import MEMBER_LIST
+from meshfold_mesh.protocol.members import list_members
 from meshfold_mesh.protocol.problem import Problem, ProblemKind, lines_of
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_mesh.protocol.route_rows import ONLY_MAX, RowsQuery
@@ -199,7 +199,7 @@ class MeshPoller:
         self._recorded_due = time.monotonic() + MEMBERS_S
         # The page already reports it elsewhere if the voters do not respond.
         with contextlib.suppress(MeshfoldError):
-            listed = (await ask_voters(self._node, MEMBER_LIST, NOTHING)).nodes
+            listed = await list_members(partial(ask_voters, self._node))
             self._recorded_due += interval_after(len(listed))
             part = MembersPart({member.name: member for member in listed if not member.retired})
             if part != self.parts.get("members"):

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from meshfold_core.errors import ConfigError
-from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE, GrantRevocation, RevokeGrant
+from meshfold_mesh.protocol.grants import GRANT_REVOKE, GrantRevocation, RevokeGrant, list_grants
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -19,7 +18,7 @@ async def revoke_grant(node: Node, grant_id: str) -> GrantRevocation:
 
     Raises the same errors as `NodeAdmin.change_policy`.
     """
-    known = (await node.admin.query(GRANT_LIST, NOTHING)).grants
+    known = await list_grants(node.admin.query)
     matches = [grant.id for grant in known if grant.id.startswith(grant_id)]
     if len(matches) != 1:
         raise ConfigError(

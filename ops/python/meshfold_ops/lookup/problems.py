@@ -14,21 +14,27 @@ from meshfold_mesh.protocol.leaders import control_of, groups_of
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_mesh.protocol.root_causes import by_root_cause
+from meshfold_mesh.protocol.summary import NodeSummary
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
 __all__ = ("PROBLEMS_S", "leader_problems", "mesh_problems", "problem_lines", "problems_of")
 
-#: How often a live view has the leader compute the problems, in seconds. The leader queries every member.
+#: How often a live view has the leader compute the problems, in seconds. The leader queries members for that.
 PROBLEMS_S: Final = 5.0
 _OWN_KINDS: Final = (ProblemKind.UNANSWERED, ProblemKind.VOTERS, ProblemKind.SILENT)
 _identity: Final = attrgetter("kind", "node", "subject", "severity")
 
 
-async def mesh_problems(node: Node, responses: Responses[Report], age_s: float = 0) -> list[Problem]:
+async def mesh_problems(
+    node: Node,
+    responses: Responses[Report],
+    age_s: float = 0,
+    healthy: Mapping[str, NodeSummary] | None = None,
+) -> list[Problem]:
     """Return the problems that a command shows. See `leader_problems` and `problems_of`."""
-    return problems_of(node, responses, await leader_problems(node, responses.answers, age_s))
+    return problems_of(node, responses, await leader_problems(node, responses.answers, age_s), healthy)
 
 
 async def leader_problems(node: Node, reports: Mapping[str, Report], age_s: float = 0) -> list[Problem]:
@@ -49,16 +55,23 @@ async def leader_problems(node: Node, reports: Mapping[str, Report], age_s: floa
     return []
 
 
-def problems_of(node: Node, responses: Responses[Report], of_leader: Sequence[Problem] = ()) -> list[Problem]:
+def problems_of(
+    node: Node,
+    responses: Responses[Report],
+    of_leader: Sequence[Problem] = (),
+    healthy: Mapping[str, NodeSummary] | None = None,
+) -> list[Problem]:
     """Return the leader's problems, and those that only the querying node has found.
 
     So a leader that is missing, cut off or compromised hides nothing. Which nodes respond is always this
     node's own observation. A problem that follows from another one is among the `consequences` of that.
+
+    :param healthy: see `findings`
     """
     inspector = node.diagnostics.inspector
     problems = [problem for problem in of_leader if problem.kind not in _OWN_KINDS]
     known = set(map(_identity, problems))
-    own = findings(responses.answers, responses.silent, inspector.voters)
+    own = findings(responses.answers, responses.silent, inspector.voters, healthy)
     problems += (problem for problem in own if _identity(problem) not in known)
     problems.sort(key=lambda problem: (problem.severity != "error", problem.line))
     clocks = [problem for problem in inspector.clock_problems() if problem not in problems]

@@ -18,34 +18,30 @@ import asyncio
 import contextlib
 import math
 import os
-import re
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from meshfold_core.errors import FrameRejected, MeshfoldError
+from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.problems import Problems
-from meshfold_core.ports.transport import Message, Subscribed
+from meshfold_core.ports.transport import Message
+from meshfold_mesh.durable.client.consumer_buffer import ConsumerBuffer, MergedBuffer
 from meshfold_mesh.durable.client.jetstream import JetStream
 from meshfold_mesh.durable.client.puller import Downlink, Puller
-from meshfold_mesh.durable.entry import REFILL_HEADER, unpack
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
-from meshfold_security import Header
 
 __all__ = (
     "HEARTBEAT_S",
     "RETRY_S",
     "UNHEARD_S",
     "WINDOWED_HEARTBEAT_S",
-    "WINDOW_MESSAGES",
     "EntryReader",
     "Lag",
-    "StreamMessage",
-    "delivery_of",
 )
 
 #: Seconds between the heartbeats of an idle consumer.
@@ -55,21 +51,11 @@ WINDOWED_HEARTBEAT_S: Final = 4.0
 #: A consumer is replaced after this many missed heartbeats. Time during which the connection is busy does not
 #: count.
 SILENT_BEATS: Final = 3
-#: A push consumer whose messages arrive this many seconds later than the minimum is replaced once flow
-#: control has stopped it.
-LATE_S: Final = 1.0
 #: Seconds before a failed request is retried. The longer backoff applies after the time that a cluster needs
 #: to elect a leader.
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 0.8
 ELECTION_S: Final = 12.0
-#: Bytes that may wait here, each message counted with 256 more.
-#: The server's flow control normally stops it earlier.
-QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
-#: The window size in messages, and after how many messages the window advances. With 64 KiB of subject and of
-#: headers each, a full window is half of what a server buffers for a client.
-WINDOW_MESSAGES: Final = 256
-WINDOW_STEP: Final = WINDOW_MESSAGES // 4
 #: Milliseconds after a message was stored in which its writer may still be sending a backlog.
 RECENT_MS: Final = 2000
 #: While the messages of so many subjects arrive within `FLEET_S`, a reader collects them for `COLLECT_S`.
@@ -81,53 +67,6 @@ COLLECT_S: Final = 0.1
 UNHEARD_S: Final = 2.5
 #: Seconds after which a temporary consumer is replaced. See `FollowResponse.is_temporary`.
 TEMPORARY_S: Final = 30.0
-#: Both forms of the reply subject of a delivery.
-_REPLY: Final = re.compile(
-    r"\$JS\.ACK\.(?:[^.]+\.[^.]+\.)?[^.]+\.[^.]+\.\d+\.(\d{1,18})\.(\d{1,18})\.([0-8]?\d{1,18})\.(\d{1,20})(?:\.[^.]+)?"
-)
-
-
-class StreamMessage(NamedTuple):
-    """A message of the stream. Nothing in it is verified."""
-
-    seq: int
-    time_ns: int
-    subject: str
-    data: bytes
-    headers: Mapping[str, str]
-    #: Number of messages that were stored after this one when it was delivered.
-    left: int
-    headers_bytes: int = 0
-
-    @property
-    def stream_offset(self) -> StreamOffset:
-        """The position of the message in the stream."""
-        return StreamOffset(self.seq, self.time_ns)
-
-    @property
-    def is_refilled(self) -> bool:
-        """See `Batch.is_refilled`."""
-        return REFILL_HEADER in self.headers
-
-    def written_ms(self, frame: int) -> int:
-        """Return when the writer created the frame at an index, in milliseconds since the Unix epoch.
-
-        After an outage, that can be long before the frame was stored.
-        """
-        stored_ms = self.time_ns // 1_000_000
-        try:
-            return min(stored_ms, Header.parse(unpack(self.data)[frame]).hlc >> 16)
-        except FrameRejected:
-            return stored_ms
-
-
-def delivery_of(message: Message) -> tuple[int, ...] | None:
-    """Return the number in the stream, the number of the delivery, the time, and how many messages are left.
-
-    Return None for a status. Only the reply subject tells, because a stored message can have any header.
-    """
-    match = _REPLY.fullmatch(message.reply)
-    return tuple(map(int, match.groups())) if match else None
 
 
 class Lag(NamedTuple):
@@ -137,120 +76,6 @@ class Lag(NamedTuple):
     lag_s: float = 0.0
     #: Whether the server is silent, so that there may be events that the reader does not know about.
     lag_unknown: bool = False
-
-
-class _Consumer:
-    """What has arrived from one consumer.
-
-    :param after: the message after which it begins
-    :param arrived: is set whenever the reader has something to do
-    """
-
-    def __init__(
-        self,
-        following: FollowResponse,
-        after: StreamOffset,
-        outages: int,
-        arrived: asyncio.Event,
-        *,
-        windowed: bool,
-    ) -> None:
-        self.following = following
-        self.outages = outages
-        self._arrived = arrived
-        self._windowed = windowed
-        #: deliveries, subjects for flow control and acknowledgements,
-        #: and None where the consumer had nothing left
-        self.queue: deque[StreamMessage | str | None] = deque()
-        self.size_bytes = 0
-        self.delivered = 0
-        #: the last message that has arrived
-        self.last = after
-        self._is_before_end = following.end_seq > 0
-        self.broken = False
-        self.needs_successor = False
-        self.successor: _Consumer | None = None
-        self.subscription: Subscribed | None = None
-        #: None for a push consumer
-        self.puller: Puller | None = None
-        #: the shortest time from storing to arrival, including the offset of the server's clock;
-        #: None if lateness has no effect
-        self.transit_s: float | None = None
-        self.is_late = False
-        #: the last message that the reader wants, if it reads a range
-        self.last_seq: int | None = None
-
-    def finish(self) -> None:
-        self.needs_successor = True
-        self._arrived.set()
-
-    def fail(self) -> None:
-        self.broken = True
-        self._arrived.set()
-
-    def receive(self, message: Message, now_s: float) -> None:
-        self._arrived.set()
-        self.broken |= self.size_bytes + 256 * len(self.queue) > QUEUE_BYTES_MAX
-        if delivery := delivery_of(message):
-            seq, number, time_ns, left = delivery
-            self._is_before_end = seq < self.following.end_seq
-            left = max(left, int(self._is_before_end))
-            if self.last_seq is not None:
-                left = max(0, min(left, self.last_seq - seq))
-            self.broken |= number != self.delivered + 1
-            if not self.broken:
-                self._add(message, StreamOffset(seq, time_ns), left, now_s)
-            if self.puller is not None:
-                self.puller.on_entry(message, left)
-        elif self.puller is not None:
-            self.puller.on_status(message)
-        elif not self.broken:
-            self._on_status(message)
-
-    def _add(self, message: Message, stream_offset: StreamOffset, left: int, now_s: float) -> None:
-        self.delivered += 1
-        self.last = stream_offset
-        self.size_bytes += len(message.data) + len(message.subject)
-        self.queue.append(
-            StreamMessage(
-                stream_offset.seq,
-                stream_offset.time_ns,
-                message.subject,
-                message.data,
-                message.headers,
-                left,
-                message.headers_bytes,
-            )
-        )
-        if self._windowed and not self.delivered % WINDOW_STEP:
-            self.queue.append(message.reply)
-        if self.transit_s is not None:
-            transit_s = now_s - stream_offset.time_ns / 1e9
-            self.transit_s = min(self.transit_s, transit_s)
-            self.is_late = transit_s - self.transit_s > LATE_S
-
-    def _on_status(self, message: Message) -> None:
-        flow = message.reply or message.headers.get("Nats-Consumer-Stalled", "")
-        last = message.headers.get("Nats-Last-Consumer", str(self.delivered))
-        self.broken = message.headers.get("Status") != "100" or last != str(self.delivered)
-        item = flow if flow.startswith("$JS.FC.") else None
-        # Its replica lags, or the last message has been removed.
-        self.broken |= item is None and self._is_before_end
-        if self.broken:
-            return
-        if item is not None and self.is_late:
-            # Responding would release more megabytes. A heartbeat arrives once everything that was sent has
-            # arrived.
-            self.needs_successor |= not message.reply
-        elif not (self.queue and self.queue[-1] == item):
-            self.queue.append(item)
-
-    async def close(self) -> None:
-        """Stop the delivery of this consumer. What has arrived stays."""
-        if self.subscription is not None:
-            await self.subscription.close()
-        if self.puller is not None:
-            await self.puller.close()
 
 
 class EntryReader:
@@ -283,7 +108,7 @@ class EntryReader:
         self._jetstream = jetstream
         self._create = create
         self._after = after
-        self._consumer: _Consumer | None = None
+        self._consumer: ConsumerBuffer | None = None
         self._arrived = asyncio.Event()
         self._silent = 0
         #: the subjects of the messages that were taken since a time
@@ -360,14 +185,12 @@ class EntryReader:
         assert consumer is not None
         message = consumer.queue.popleft()
         assert isinstance(message, StreamMessage)
-        consumer.size_bytes -= len(message.data) + len(message.subject)
         self._after = message.stream_offset
         self.caught_up = not message.left
         self._last = message
         if len(self._subjects) < FLEET_SUBJECTS:
             self._subjects.add(message.subject)
-        if consumer.puller is not None:
-            consumer.puller.resume()
+        consumer.record_taken(message)
         return message
 
     def take_upcoming(self, count: int) -> list[StreamMessage]:
@@ -439,7 +262,7 @@ class EntryReader:
     async def _open(self) -> None:
         self._use(await self._new_consumer(self._after))
 
-    def _use(self, consumer: _Consumer) -> None:
+    def _use(self, consumer: ConsumerBuffer) -> None:
         self._consumer = consumer
         self.following = consumer.following
         self._renew_at = self._loop.time() + TEMPORARY_S
@@ -449,16 +272,29 @@ class EntryReader:
         self._pong = None
         self.caught_up = not self.following.backlog
 
-    async def _new_consumer(self, after: StreamOffset) -> _Consumer:
+    async def _new_consumer(self, after: StreamOffset) -> ConsumerBuffer:
         token = os.urandom(16).hex()
         outages = self._jetstream.outages
         # A push consumer sends nothing before the subscription, so its messages never delay the voter's
         # response.
         following = await self._create(token, after)
-        consumer = _Consumer(following, after, outages, self._arrived, windowed=self._windowed)
-        consumer.last_seq = self.last_seq
-        if following.is_bypassed:
-            return consumer
+        consumer: ConsumerBuffer
+        if following.parts:
+            consumer = MergedBuffer(following, after, outages, self._arrived.set)
+        else:
+            consumer = ConsumerBuffer(following, after, outages, self._arrived.set, windowed=self._windowed)
+            consumer.last_seq = self.last_seq
+        try:
+            for inbox, buffer in () if following.is_bypassed else consumer.by_inbox(token).items():
+                await self._subscribe(inbox, buffer)
+                consumer.puller = consumer.puller or buffer.puller
+        except BaseException:
+            await consumer.close()
+            raise
+        return consumer
+
+    async def _subscribe(self, token: str, consumer: ConsumerBuffer) -> None:
+        following = consumer.following
         subject = f"{self._connection.subjects.inbox(self._me.identity.tag)}.{token}"
         if self._downlink is not None and following.pull_from:
             subject += ".*"
@@ -468,7 +304,7 @@ class EntryReader:
                 following.pull_from,
                 token,
                 following.backlog,
-                is_bounded=self.last_seq is not None,
+                is_bounded=consumer.last_seq is not None,
             )
         elif self._downlink is not None:
             consumer.transit_s = math.inf
@@ -477,9 +313,8 @@ class EntryReader:
         )
         if consumer.puller is not None:
             consumer.puller.resume()
-        return consumer
 
-    async def _open_successor(self, consumer: _Consumer) -> None:
+    async def _open_successor(self, consumer: ConsumerBuffer) -> None:
         """Make one attempt to open the successor of a consumer.
 
         Without a voter, a push consumer continues, and a pull consumer is replaced when its queue is empty.
@@ -503,7 +338,7 @@ class EntryReader:
             # The reader was closed meanwhile.
             await consumer.successor.close()
 
-    def _on_message(self, consumer: _Consumer, message: Message) -> None:
+    def _on_message(self, consumer: ConsumerBuffer, message: Message) -> None:
         self._heard_at = self._loop.time()
         consumer.receive(message, self._heard_at)
 
@@ -562,7 +397,7 @@ class EntryReader:
         elif otherwise_s:
             await asyncio.sleep(otherwise_s)
 
-    async def _wait(self, consumer: _Consumer) -> None:
+    async def _wait(self, consumer: ConsumerBuffer) -> None:
         if consumer.successor is not None:
             self._use(consumer.successor)
             return

@@ -11,7 +11,7 @@ from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected
 from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.client.writers import PENDING_S
 from meshfold_mesh.durable.entry import EntryHeader
 from meshfold_mesh.protocol.cut_off import CutOff
@@ -19,11 +19,12 @@ from meshfold_mesh.protocol.producer_groups import DURABLE_GROUPS, DURABLE_JOIN_
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_security import GrantStore, Opened
+from meshfold_security.capacity import MESH_ROUTES_MAX
 
 __all__ = ("ProducerGroups", "checked_batch")
 
 #: The writers, on all routes together, whose groups are cached.
-CACHED_MAX: Final = 16_384
+CACHED_MAX: Final = MESH_ROUTES_MAX
 #: A membership is checked again when the policy changes, and after entries that span this many nanoseconds.
 RECHECK_NS: Final = 30 * 10**9
 #: The timeout of that check, and the pause after it has failed, in seconds. Meanwhile the cache is used.

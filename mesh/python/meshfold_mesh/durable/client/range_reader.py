@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from msgspec import structs
 
 from meshfold_core.model.problems import Problems
-from meshfold_mesh.durable.client.entry_reader import EntryReader, StreamMessage
+from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.durable.client.jetstream import JetStream
 from meshfold_mesh.durable.client.puller import Downlink
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.ranges import SeqRange
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode

@@ -21,12 +21,13 @@ from meshfold_mesh.protocol.vouchers import (
     VouchResponse,
 )
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
+from meshfold_security.capacity import MESH_ROUTES_MAX
 from meshfold_security.voucher import Voucher
 
 __all__ = ("Vouchers",)
 
 #: Maximum number of cached responses.
-VOUCHERS_MAX: Final = 16_384
+VOUCHERS_MAX: Final = MESH_ROUTES_MAX
 #: A voucher is checked again for entries that were stored this many nanoseconds after the last response.
 ANSWER_NS: Final = 10 * 10**9
 #: The timeout of that check, in seconds. If the voters are unavailable, their last response remains valid.

@@ -18,18 +18,18 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.directory import Directory
-from meshfold_mesh.protocol.paging import ROUTES_MAX
 from meshfold_mesh.protocol.store import StreamOffset, Writer
 from meshfold_mesh.protocol.writers import DURABLE_WRITER, WriterQuery, WriterResponse
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Grant, GrantStore, Identity
+from meshfold_security.capacity import MESH_MEMBERS_MAX, MESH_ROUTES_MAX
 from meshfold_security.incarnations import IncarnationRegistry
 
 __all__ = ("PENDING_S", "Writers", "record_writer")
 
 #: Seconds between two queries about an entry that the voters have not reached.
 PENDING_S: Final = 0.25
-WRITERS_MAX: Final = 16_384
+WRITERS_MAX: Final = MESH_MEMBERS_MAX
 
 
 def record_writer(clock: HybridClock, directory: Directory, book: GrantStore, writer: Writer) -> Identity:
@@ -72,7 +72,7 @@ class Writers:
         self._identities: BoundedDict[bytes, Identity] = BoundedDict(WRITERS_MAX)
         self._voter_identities: dict[bytes, Identity] = {}
         #: by route: a writer from a page of routes. It is verified when it is needed
-        self._listed: BoundedDict[str, Writer] = BoundedDict(ROUTES_MAX)
+        self._listed: BoundedDict[str, Writer] = BoundedDict(MESH_ROUTES_MAX)
         #: by route and writer: the last response that has admitted an entry
         self._cut_offs: BoundedDict[tuple[str, bytes], WriterResponse] = BoundedDict(WRITERS_MAX)
 

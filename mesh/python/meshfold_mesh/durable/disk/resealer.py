@@ -60,10 +60,20 @@ class Resealer:
         self._sealing = sealing
         self._secrecy = secrecy
         self._earlier_keys = earlier_keys
+        #: by address: the revision of the keyring, the epochs, and the range of time in which they apply
+        self._epochs: dict[str, tuple[int, Vector, int, int]] = {}
 
     def epochs(self, route: Route[Any]) -> Vector:
         """Return the key epochs that a route has now, as far as this node knows."""
-        return self._sealing.keyring.epochs.vector(route.addr.tokens, self._me.clock.now_ms())
+        keyring = self._sealing.keyring
+        now_ms = self._me.clock.now_ms()
+        known = self._epochs.get(route.address)
+        if known is None or known[0] != keyring.revision or not known[2] <= now_ms < known[3]:
+            known = self._epochs[route.address] = (
+                keyring.revision,
+                *keyring.epochs.span(route.addr.tokens, now_ms),
+            )
+        return known[1]
 
     def outdated(self, route: Route[Any], rows: list[Row], stored: int) -> list[Row]:
         """Return the rows that need the current key.

@@ -18,7 +18,7 @@ from typing import Any, Final
 from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import EntryHeader, unpack
 from meshfold_mesh.durable.ranges import END, SeqRange, coalesce, difference, overlaps, union

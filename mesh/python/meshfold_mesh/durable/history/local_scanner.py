@@ -13,7 +13,7 @@ from msgspec import structs
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.scanner import Scanner

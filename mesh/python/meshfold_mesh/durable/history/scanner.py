@@ -13,7 +13,8 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
-from meshfold_mesh.durable.client.entry_reader import RETRY_S, StreamMessage
+from meshfold_mesh.durable.client.entry_reader import RETRY_S
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan

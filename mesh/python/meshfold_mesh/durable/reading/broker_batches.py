@@ -19,10 +19,11 @@ from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.client.entry_reader import EntryReader, Lag, StreamMessage
+from meshfold_mesh.durable.client.entry_reader import EntryReader, Lag
 from meshfold_mesh.durable.client.producer_groups import ProducerGroups, checked_batch
 from meshfold_mesh.durable.client.range_reader import RangeReader
 from meshfold_mesh.durable.client.route_states import RouteStates
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import (
     PROGRESS_SCHEMA,
     SNAPSHOT_SCHEMA,

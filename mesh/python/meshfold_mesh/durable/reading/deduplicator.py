@@ -12,7 +12,7 @@ from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import (
     PROGRESS_SCHEMA,
     SNAPSHOT_SCHEMA,

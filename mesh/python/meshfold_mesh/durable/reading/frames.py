@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.durable.client.entry_reader import EntryReader, Lag, StreamMessage
+from meshfold_mesh.durable.client.entry_reader import EntryReader, Lag
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import events_in, is_progress, unpack
 from meshfold_mesh.durable.reading.deduplicator import Deduplicator
 from meshfold_mesh.durable.reading.home_position import HomeEntry

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.ports.invariants import register_invariants
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.reading.frames import StoredFrame
 from meshfold_mesh.durable.reading.home_position import START, Completeness, HomePosition
 from meshfold_mesh.protocol.partition import Partition

@@ -18,7 +18,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.disk.local_rows import LOCAL_GENERATION, LocalOutboxes, is_report
 from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, unpack

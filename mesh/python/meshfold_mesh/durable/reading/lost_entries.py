@@ -23,8 +23,8 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
 from meshfold_mesh.durable.client.route_states import RouteStates
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.durable.reading.gap_detector import GAPS_MAX, empty_report

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.offset import PassedCount, ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import FollowResponse, RouteState

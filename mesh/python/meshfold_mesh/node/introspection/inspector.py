@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import structs
@@ -40,6 +40,7 @@ from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, Rows, RowsQuery, join_rows
+from meshfold_mesh.protocol.summary import NodeSummary
 from meshfold_mesh.protocol.value_preview import preview_json
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.requester import Requester
@@ -121,6 +122,13 @@ class Peers:
     complete: bool
     #: See `Responses.offline`.
     offline: Sequence[str] = ()
+    #: See `Membership.healthy`.
+    healthy: Mapping[str, NodeSummary] = field(default_factory=dict[str, NodeSummary])
+
+    def without_healthy(self) -> Peers:
+        """Return the peers whose heartbeats do not show that they are healthy."""
+        others = {name: peer for name, peer in self.by_name.items() if name not in self.healthy}
+        return replace(self, by_name=others)
 
     async def each(self, ask: Callable[[Peer], Awaitable[T]]) -> Responses[T]:
         """Query all peers concurrently.
@@ -237,7 +245,7 @@ class Inspector:
             for member in (*everyone.living, *self._trust.voters)
             if self._me.quiet or not self._me.is_ours(member)
         }
-        return Peers(peers, list(everyone.silent), everyone.complete, everyone.offline)
+        return Peers(peers, list(everyone.silent), everyone.complete, everyone.offline, everyone.healthy)
 
     async def ask(
         self,
@@ -264,8 +272,8 @@ class Inspector:
         """See `NodeAdmin.query_all`."""
         return await (await self.peers()).each(lambda peer: peer.ask(call, request, timeout_s))
 
-    async def reports(self) -> Responses[Report]:
-        """Return the reports of all `peers`, without rows.
+    async def reports(self, peers: Peers | None = None) -> Responses[Report]:
+        """Return the reports of some or all `peers`, without rows.
 
         The leader can change while waiting for a node that does not respond, so the other nodes are queried
         again after such a wait.
@@ -274,7 +282,7 @@ class Inspector:
         def report(peer: Peer) -> Awaitable[Report]:
             return peer.ask(REPORT, ReportQuery())
 
-        peers = await self.peers()
+        peers = peers or await self.peers()
         first = await peers.each(report)
         if not first.silent:
             return first

@@ -1,7 +1,7 @@
 """Computes the problems of the mesh and the lag of its consumers, on the leading voter.
 
-It queries the members only on demand, so a mesh that nobody monitors has no such traffic. `status`, the
-consoles and `/metrics` share the result.
+It queries the members only on demand, so a mesh that nobody monitors has no such traffic. It never queries
+those whose heartbeats say that they are healthy. `status`, the consoles and `/metrics` share the result.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ from meshfold_mesh.protocol.report import (
     ReportQuery,
     TaskRow,
 )
+from meshfold_mesh.protocol.summary import NodeSummary
 from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.store import StoreHandlers
 from meshfold_mesh.voter.voter_services import VoterServices
 from meshfold_security import Identity
@@ -40,7 +42,7 @@ __all__ = ("MeshMonitor",)
 #: The number of members that are queried concurrently, and the timeout in seconds for each.
 CONCURRENT_QUERIES: Final = 64
 QUERY_S: Final = 3.0
-#: A result is reused for one second per this many members, which bounds the load on the leader.
+#: A result is reused for one second per this many queried members, which bounds the load on the leader.
 MEMBERS_PER_S: Final = 50
 #: The seconds that a request waits for a new result, before it gets the previous one.
 WAIT_S: Final = 4.0
@@ -70,8 +72,10 @@ class MeshMonitor:
         self._own_report = own_report
         self._result: MeshHealth | None = None
         self._computed_s = 0.0
+        self._queried = 0
         #: the reports of the members with the low reporting rate, by tag, with the time of their arrival
-        self._cached: dict[bytes, tuple[Report, float]] = {}
+        #: and their summary at that time
+        self._cached: dict[bytes, tuple[Report, float, NodeSummary]] = {}
         self._job: asyncio.Task[object] | None = None
 
     async def health(self, services: VoterServices, age_s: float) -> MeshHealth | None:
@@ -82,9 +86,7 @@ class MeshMonitor:
         elapsed_s = self._scope.loop.time() - self._computed_s
         if elapsed_s > EXPIRED_S:
             self._result = None
-        if self._result is None or elapsed_s >= max(
-            age_s, len(self._trust.directory.tags()) // MEMBERS_PER_S
-        ):
+        if self._result is None or elapsed_s >= max(age_s, self._queried // MEMBERS_PER_S):
             if self._job is None or self._job.done():
                 self._job = self._scope.isolate(
                     "monitoring the mesh", self._compute(services, may_reuse=age_s >= HEALTH_AGE_S)
@@ -102,9 +104,19 @@ class MeshMonitor:
             self._result = None
             return
         offline = {member.name for member in services.contacts.offline()}
-        reports, silent = await self._reports(services, offline, may_reuse=may_reuse)
+        healthy: dict[str, NodeSummary] = {}
+        others: list[Identity] = []
+        async for member in in_turns(list(self._trust.directory.present())):
+            if self._me.is_ours(member) or member.name.startswith(OPERATOR) or self._trust.is_retired(member):
+                continue
+            if (summary := self._trust.directory.healthy(member.tag)) is None:
+                others.append(member)
+            else:
+                healthy[member.name] = summary
+        self._queried = len(others)
+        reports, silent = await self._reports(services, others, offline, may_reuse=may_reuse)
         rows = _rows_of([task for task in tasks if task.failover or task.node not in offline], reports)
-        problems = findings(reports, silent, [voter.name for voter in self._trust.voters])
+        problems = findings(reports, silent, [voter.name for voter in self._trust.voters], healthy)
         running = [task for task, row in rows if row]
         declared = {name for report in reports.values() for name in report.declares}
         problems += consumer_findings(
@@ -117,9 +129,9 @@ class MeshMonitor:
         self._computed_s = self._scope.loop.time()
 
     async def _reports(
-        self, services: VoterServices, offline: set[str], *, may_reuse: bool
+        self, services: VoterServices, members: list[Identity], offline: set[str], *, may_reuse: bool
     ) -> tuple[dict[str, Report], list[str]]:
-        """Query the members that are alive. This voter's own report names those that are silent.
+        """Query members that are alive. This voter's own report names those that are silent.
 
         :param offline: gets the members that do not respond, and may be offline
         """
@@ -132,8 +144,9 @@ class MeshMonitor:
 
         async def query(member: Identity) -> None:
             last = trust.directory.last(member.tag)
-            if may_reuse and last is not None and last.low_rate and member.tag in self._cached:
-                reports[member.name] = self._cached[member.tag][0]
+            summary = None if last is None else last.summary
+            if may_reuse and (cached := self._cached.get(member.tag)) and cached[2] == summary:
+                reports[member.name] = cached[0]
                 return
             try:
                 async with slots:
@@ -144,14 +157,10 @@ class MeshMonitor:
                 else:
                     silent.append(f"{member.name}: {error!s:.500}")
             else:
-                if last is not None and last.low_rate:
-                    self._cached[member.tag] = reports[member.name], now_s
+                if summary is not None:
+                    self._cached[member.tag] = reports[member.name], now_s, summary
 
-        await all_of(
-            query(member)
-            for member in trust.directory.present()
-            if not (self._me.is_ours(member) or member.name.startswith(OPERATOR) or trust.is_retired(member))
-        )
+        await all_of(map(query, members))
         return dict(sorted(reports.items())), silent
 
     async def _lag(self, store: StoreHandlers, task: ListedTask, row: TaskRow | None) -> ConsumerLag:

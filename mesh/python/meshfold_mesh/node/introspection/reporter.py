@@ -118,11 +118,21 @@ class Reporter:
         #: Keyed by the requester's tag and the state of its grants.
         self._sums: dict[object, _Sums] = {}
         self._host = socket.gethostname()
-        self._links: Callable[[Identity], list[LinkSummary]] = lambda sender: []
+        self._links: Callable[[Identity], list[LinkSummary]] | None = None
         #: None until the node has a source or a sink
         self.connectors: ConnectorRegistry | None = None
         #: See `Report.revision`.
         self.revision: int | None = None
+
+    @property
+    def server(self) -> str:
+        """See `Report.server`."""
+        return str(self._connection.transport.server.get("server_name") or "")[:256]
+
+    @property
+    def has_links(self) -> bool:
+        """Whether this node has run links."""
+        return self._links is not None
 
     def show_links(self, section: Callable[[Identity], list[LinkSummary]]) -> None:
         """Add the links that this node runs to its reports. `section` receives the requester."""
@@ -178,7 +188,7 @@ class Reporter:
             app=as_version_text(me.context.app),
             app_version=as_version_text(me.context.app_version),
             revision=self.revision,
-            server=str(connection.transport.server.get("server_name") or "")[:256],
+            server=self.server,
             connected=connection.transport.connected,
             echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),
             heartbeat_s=self._heartbeats.interval_s,
@@ -207,7 +217,7 @@ class Reporter:
             leads=self._consumer_runtime.electorate.leads(),
             members=members,
             voter=voter,
-            links=self._links(viewer),
+            links=[] if self._links is None else self._links(viewer),
         )
 
     async def _sums_for(self, sender: Identity, authorizer: GrantFilter) -> _Sums:
@@ -354,8 +364,9 @@ class Reporter:
 
     def _member_problems(self) -> Iterator[Problem]:
         trust = self._trust
-        for name in self._voter.silent_members():
-            if failure := trust.directory.failure(name):
+        for member in self._voter.silent_members():
+            name = member.name
+            if failure := trust.directory.failure(member.tag):
                 text = f"{name} has failed and stopped: {failure}"
                 yield Problem(ProblemKind.SILENT, name, FAILED, text, "see its log, and start it again")
                 continue

@@ -142,6 +142,11 @@ class ConsumerRuntime:
     async def _find(self, tag: bytes) -> Identity | None:
         return await self._discovery.find(id=tag.hex())
 
+    @property
+    def is_used(self) -> bool:
+        """Whether this node has had a consumer or a queue."""
+        return self._consumers is not None or self._queues is not None
+
     def declared(self) -> list[str]:
         """Return the names of the consumers for which this node is a candidate, including failed ones."""
         return [] if self._consumers is None else self._consumers.failover_names()

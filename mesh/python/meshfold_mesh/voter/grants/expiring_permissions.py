@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.policy.policy_rules import loses_permissions
-from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
-from meshfold_mesh.voter.state.parsing import in_turns, parse_all
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant, logged_grants
+from meshfold_mesh.voter.state.member_registry import members_with
+from meshfold_mesh.voter.state.parsing import in_turns
+from meshfold_mesh.voter.state.renewal_policy import renewal_policy_by_hash
 from meshfold_security import Grant, Identity
 from meshfold_security.grant import NO_END
 from meshfold_security.identity import utc
@@ -26,16 +29,21 @@ async def expiring_permissions(control: Control, now_ms: int) -> list[Problem]:
     A grant is ignored if other grants of its holder allow the same for longer.
     """
     revoked = control.policy_store.record.revoked
-    held: dict[bytes, list[Grant]] = {}
-    for grant in await parse_all(logged_grant, control.log.state.snapshot(GRANTS)):
-        if now_ms < grant.not_after_ms and not is_revoked(grant, revoked):
-            held.setdefault(grant.tag, []).append(grant)
-    return [
-        problem
-        async for tag, grants in in_turns(held.items())
-        if (holder := control.members.by_tag(tag)) is not None
-        for problem in _of_member(control, holder, grants, now_ms)
-    ]
+    holders = {grant.subject_pub async for grant in _not_renewed_for_ever(control.log)}
+    problems: list[Problem] = []
+    async for holder in in_turns(members_with(control.log, holders)):
+        held = logged_grants(control.log, holder.node_pub)
+        valid = [grant for grant in held if now_ms < grant.not_after_ms and not is_revoked(grant, revoked)]
+        problems += _of_member(control, holder, valid, now_ms)
+    return problems
+
+
+async def _not_renewed_for_ever(log: RaftLog) -> AsyncIterator[Grant]:
+    """The other grants are nearly all, and are not parsed."""
+    async for key, saved in in_turns(log.state.snapshot(GRANTS).items()):
+        renewal_policy = renewal_policy_by_hash(log, key.removeprefix(GRANTS))
+        if renewal_policy is None or renewal_policy.until_ms is not None:
+            yield logged_grant(saved.value)
 
 
 def _of_member(control: Control, holder: Identity, grants: list[Grant], now_ms: int) -> Iterator[Problem]:

@@ -14,7 +14,7 @@ from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.former_issuers import COPIES
 from meshfold_mesh.voter.grants.grant_expiry import ENDED
-from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant, logged_grants
 from meshfold_mesh.voter.state.parsing import in_turns, parse_all
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE
 from meshfold_security import Grant
@@ -44,7 +44,7 @@ async def delete_ended_grants(clock: HybridClock, control: Control, clock_check:
     await control.policy_store.lead()
     # If a wrong clock deleted a valid grant, its holder would present it again, but its renewal policy would
     # be lost.
-    needed = await _needed(control, now_ms if clock_check.confirmed else 0)
+    needed = await _needed(control, names, now_ms if clock_check.confirmed else 0)
     for name in sorted(names - needed)[:ROUND_MAX]:
         # Delete the marker last, so that the next leader can finish the deletion.
         for key in (RENEWABLE + name, COPIES + name, GRANTS + name, ENDED + name):
@@ -52,9 +52,12 @@ async def delete_ended_grants(clock: HybridClock, control: Control, clock_check:
                 await log.delete(key)
 
 
-async def _needed(control: Control, now_ms: int) -> set[str]:
-    """Return the hashes, in hex, of the grants that must be retained after they expire."""
-    grants = await parse_all(logged_grant, control.log.state.snapshot(GRANTS))
+async def _needed(control: Control, ended: set[str], now_ms: int) -> set[str]:
+    """Return the hashes, in hex, of the grants that the holders of ended ones need even after they expire."""
+    log = control.log
+    records = {name: log.state.values[GRANTS + name] for name in ended if GRANTS + name in log.state.values}
+    holders = sorted({grant.subject_pub for grant in await parse_all(logged_grant, records)})
+    grants = [grant async for holder in in_turns(holders) for grant in logged_grants(log, holder)]
     revoked = control.policy_store.record.revoked
     needed: list[Grant] = []
     newest: dict[object, Grant] = {}

@@ -33,7 +33,7 @@ from meshfold_mesh.voter.state.credential_renewal import (
     logged_grant,
     logged_grants,
 )
-from meshfold_mesh.voter.state.parsing import in_turns
+from meshfold_mesh.voter.state.parsing import in_turns, parse_all
 from meshfold_security import Grant, Identity
 from meshfold_security.epochs import ANNOUNCED_MS_MAX, DEPTH
 from meshfold_security.identity import SKEW_MS
@@ -124,9 +124,9 @@ class GrantExpiry:
             await self._read_ends()
             for name in self._ended_early(now_ms):
                 await self._log.delete(ENDED + name)
-            logged = self._log.state.snapshot(GRANTS)
+            logged = self._log.state.values
             names = [name for name in self._expired(now_ms)[:ROUND_MAX] if GRANTS + name in logged]
-            grants = [logged_grant(logged[GRANTS + name].value) async for name in in_turns(names)]
+            grants = await parse_all(logged_grant, {name: logged[GRANTS + name] for name in names})
             losses = await self._losses(grants, now_ms)
             await self._end_keys([loss for loss in losses if loss.grant.hash.hex() not in self._keyless])
             due = [loss for loss in losses if loss.grant.not_after_ms + LOGIN_DELAY_MS <= now_ms]

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping
-from typing import Final
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import (
@@ -22,6 +21,7 @@ from meshfold_core.errors import (
     WiringError,
 )
 from meshfold_core.model.registry import Action
+from meshfold_core.ports.control_log import Versioned
 from meshfold_mesh.member.authorization import administers, holds_action
 from meshfold_mesh.member.enrolment.local_enrolment import closed_counterpart
 from meshfold_mesh.member.route_claims import parse_address
@@ -46,6 +46,7 @@ from meshfold_mesh.protocol.grants import (
     GRANT_LIST,
     GRANT_REVOKE,
     GRANT_SHOW,
+    GRANTS_MAX,
     CapabilityRow,
     GrantDetails,
     GrantIssued,
@@ -62,6 +63,7 @@ from meshfold_mesh.protocol.grants import (
     patterns_of,
 )
 from meshfold_mesh.protocol.members import MEMBER, MemberIdentity, MemberName
+from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.rpc.requester import Requester
@@ -70,7 +72,7 @@ from meshfold_mesh.rules.verbs import advice
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.former_issuers import copies_of
 from meshfold_mesh.voter.grants.replica_grants import ReplicaGrants
-from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grants
+from meshfold_mesh.voter.state.credential_renewal import GRANT_INDEX, GRANTS, is_revoked, logged_grants
 from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, RenewalPolicy, logged_renewal_policy
 from meshfold_security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
@@ -79,9 +81,6 @@ from meshfold_security.identity import SKEW_MS
 from meshfold_security.key_tree import KEYED, path_of
 
 __all__ = ("GrantHandlers",)
-
-#: The maximum grants in the log. Further ones are rejected as `limit`.
-GRANTS_MAX: Final = 65_536
 
 
 class GrantHandlers:
@@ -117,6 +116,7 @@ class GrantHandlers:
         #: the tags of members whose grants have changed, and that have neither been notified nor fetched them
         #: since
         self._unnotified: dict[bytes, None] = {}
+        self._sent_settings: dict[bytes, tuple[int, bool]] = {}
         self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
         # Every voter serves `challenge`, because a proof of possession is specific to one voter.
         responder.serve(CHALLENGE, self.challenge)
@@ -195,6 +195,7 @@ class GrantHandlers:
                 action="",
                 route="",
             )
+        offline_max_ms, has_fast_rate = self._sent_settings[sender.tag] = self._settings_of(sender)
         return MemberKeys(
             packet=self._store.packet_for(sender, valid),
             policy=self._store.record.encode(),
@@ -206,8 +207,21 @@ class GrantHandlers:
             identity=sender.raw,
             narrow=renewed.narrow,
             voters=[(trust.directory.lookup(voter.tag) or voter).raw for voter in trust.voters],
-            offline_max_ms=self._dormancy.offline_max_ms(sender),
+            offline_max_ms=offline_max_ms,
+            has_fast_rate=has_fast_rate,
+            term=self._log.status().term,
         )
+
+    def _settings_of(self, member: Identity) -> tuple[int, bool]:
+        return self._dormancy.offline_max_ms(member), self._rules.current.has_fast_rate(member.name)
+
+    def has_old_settings(self, member: Identity) -> bool:
+        """Return whether the rules have changed what a member was sent along with its keys.
+
+        A new leader assumes that its predecessor has sent the settings of the first call.
+        """
+        settings = self._settings_of(member)
+        return self._sent_settings.setdefault(member.tag, settings) != settings
 
     def _is_entitled(self, member: Identity) -> bool:
         """Return whether a member without a valid grant has a permission that has not expired."""
@@ -327,8 +341,8 @@ class GrantHandlers:
     async def _record_grant(self, grant: Grant) -> None:
         key = f"{GRANTS}{grant.hash.hex()}"
         if key not in self._log.state.values:
-            if len(self._log.state.snapshot(GRANTS)) >= GRANTS_MAX:
-                raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
+            if self._log.state.count(GRANTS) >= GRANTS_MAX:
+                raise FrameRejected("limit", f"a mesh can have at most {GRANTS_MAX} grants")
             await self._held_permissions.record(grant)
             await self._log.put(key, grant.raw)
 
@@ -425,20 +439,25 @@ class GrantHandlers:
     def _may_see(self, sender: Identity, grant: Grant) -> bool:
         return grant.tag == sender.tag or administers(self._book, sender, patterns_of(grant))
 
-    async def _visible(self, sender: Identity, prefix: str) -> dict[str, Grant]:
-        """Return the sender's own and administered grants whose hash begins with `prefix`, by hash."""
-        is_admin = holds_action(self._book, sender, Action.KEY_ADMIN)
-        return {
-            key.removeprefix(GRANTS): grant
-            async for key, saved in in_turns((await self._log.snapshot(f"{GRANTS}{prefix}")).items())
-            if (is_admin or sender.node_pub in saved.value)
-            and self._may_see(sender, grant := Grant.parse(saved.value))
-        }
+    def _candidates(self, sender: Identity, prefix: str, after: str = "") -> dict[str, Versioned]:
+        """Return the next records of the grants with a hash prefix that the sender may hold or administer."""
+        state = self._log.state
+        if holds_action(self._book, sender, Action.KEY_ADMIN):
+            return state.snapshot(GRANTS + prefix, after=after, limit=PAGE_RECORDS_MAX)
+        own = state.find(GRANT_INDEX, sender.node_pub)
+        keys = [key for key in own if key.startswith(GRANTS + prefix) and key > after]
+        return {key: own[key] for key in keys[:PAGE_RECORDS_MAX]}
 
-    async def listing(self, sender: Identity, request: Empty) -> GrantList:
-        """Handle `grants`: the grants that the sender may see."""
-        visible = await self._visible(sender, "")
-        return GrantList([self._row(grant_id, grant) async for grant_id, grant in in_turns(visible.items())])
+    def _visible(self, sender: Identity, records: Mapping[str, Versioned]) -> dict[str, Grant]:
+        """Return the sender's own and administered grants among some records, by hash."""
+        grants = {key.removeprefix(GRANTS): Grant.parse(saved.value) for key, saved in records.items()}
+        return {grant_id: grant for grant_id, grant in grants.items() if self._may_see(sender, grant)}
+
+    async def listing(self, sender: Identity, request: PageQuery) -> GrantList:
+        """Handle `grants`: the next grants that the sender may see."""
+        records = self._candidates(sender, "", request.after)
+        rows = [self._row(*grant) async for grant in in_turns(self._visible(sender, records).items())]
+        return GrantList(rows, max(records) if len(records) == PAGE_RECORDS_MAX else "")
 
     def _row(self, grant_id: str, grant: Grant) -> GrantRow:
         holder = self._members.by_tag(grant.tag)
@@ -466,7 +485,7 @@ class GrantHandlers:
 
         :raises WiringError: if no grant matches, or several do
         """
-        matches = await self._visible(sender, request.id)
+        matches = self._visible(sender, self._candidates(sender, request.id))
         if len(matches) != 1:
             raise WiringError(
                 f"{request.id!r} matches {len(matches)} grants",

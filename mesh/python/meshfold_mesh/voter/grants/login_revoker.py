@@ -27,8 +27,10 @@ from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.account_updates import update_accounts
-from meshfold_mesh.voter.state.parsing import parse_all
-from meshfold_security import Grant, GrantStore, Identity, PolicyRecord
+from meshfold_mesh.voter.state.credential_renewal import grants_with
+from meshfold_mesh.voter.state.member_registry import members_with
+from meshfold_mesh.voter.state.parsing import in_turns
+from meshfold_security import GrantStore, Identity, PolicyRecord
 from meshfold_security.policy_record import GRACE_MS_MAX
 
 __all__ = ("LoginRevoker",)
@@ -191,16 +193,14 @@ class LoginRevoker:
 
     async def _holders(self, fresh: frozenset[bytes]) -> list[Identity]:
         """Return the members that the revocations affect: by their key, a grant, or a link in its chain."""
-        noted = await parse_all(Identity.parse, self._log.state.snapshot("member/"))
-        members = [self._directory.lookup(member.tag) or member for member in noted]
-        concerned = {member.tag for member in members if member.node_pub in fresh}
-        for grant in await parse_all(Grant.parse, self._log.state.snapshot("grant/")):
+        concerned = set(fresh)
+        async for grant in in_turns(await grants_with(self._log, fresh)):
             # The grants of a former issuer have copies, so their holders lose nothing.
             copied = len(grant.links) == 2 and grant.links[0].subject_pub in fresh and grant.hash not in fresh
             if not copied and any(link.hash in fresh or link.subject_pub in fresh for link in grant.links):
-                concerned.add(grant.tag)
-        concerned.discard(self._me.identity.tag)
-        return [member for member in members if member.tag in concerned]
+                concerned.add(grant.subject_pub)
+        concerned.discard(self._me.identity.node_pub)
+        return [self._directory.lookup(member.tag) or member for member in members_with(self._log, concerned)]
 
     async def _push(self) -> None:
         """Send the newest account to the servers.

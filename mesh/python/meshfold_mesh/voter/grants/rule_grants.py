@@ -25,7 +25,7 @@ from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.withdrawn_routes import WithdrawnRoutes
 from meshfold_mesh.voter.policy.policy_rules import Path, lost_paths, topmost
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
-from meshfold_mesh.voter.state.parsing import parse_all
+from meshfold_mesh.voter.state.parsing import in_turns, parse_all
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER, RENEWABLE, logged_renewal_policy
 from meshfold_security import Capability, Grant, Identity, PolicyRecord
 from meshfold_security.identity import SKEW_MS
@@ -193,7 +193,12 @@ class RuleGrants:
                 fresh[grant] = FOR_EVER
             await self._grants.record_renewable(fresh)
             awaited += fresh
-        await all_of(self._grants.notify(difference.member.tag) for difference in changed)
+        notified = [
+            difference.member.tag
+            async for difference in in_turns(differences)
+            if difference.missing or difference.defaults or self._grants.has_old_settings(difference.member)
+        ]
+        await all_of(map(self._grants.notify, notified))
         loop = asyncio.get_running_loop()
         end_s = loop.time() + HANDOVER_S
         while loop.time() < end_s and not all(map(self._is_shown, awaited)):  # noqa: ASYNC110 - heartbeats have no event

@@ -19,8 +19,7 @@ from meshfold_core.errors import ConfigError, VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
-from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.grants import GrantRow
+from meshfold_mesh.protocol.grants import GrantRow, list_grants
 from meshfold_mesh.protocol.rules import (
     EARLIER_MAX,
     RULES_APPLY,
@@ -42,6 +41,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
+from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.store.stream_changes import StreamChanges
 from meshfold_security import GrantStore, Identity
 from meshfold_security.epochs import DEPTH
@@ -153,7 +153,7 @@ class RuleHandlers:
         files_by_role(rules, files, current.revision)
         differences = await self._rule_grants.differences(rules)
         now_ms = self._clock.now_ms()
-        listed = (await self._grants.listing(sender, NOTHING)).grants
+        listed = await list_grants(lambda _, query: self._grants.listing(sender, query))
         temporary = [
             row
             for row in listed
@@ -184,7 +184,7 @@ class RuleHandlers:
         members = [difference.member.name for difference in differences]
         notes += [
             f"the member {name} owns {name}/> by its name, also where the role {role.name} publishes"
-            for name in members
+            async for name in in_turns(members)
             if (role := rules.publisher_under(name)) is not None
         ]
         withdrawn = self._rule_grants.withdrawn.paths([self._rules.current], rules)
@@ -193,7 +193,7 @@ class RuleHandlers:
         return RulesPlan(
             revision=current.revision,
             differs=(rules.text, files) != (current.text, current.files),
-            changes=_changes(self._rules.current, rules, members, now_ms),
+            changes=await _changes(self._rules.current, rules, members, now_ms),
             rotates=list(dict.fromkeys(map(spell, patterns))),
             temporary=temporary[:TEMPORARY_MAX],
             notes=notes,
@@ -201,7 +201,9 @@ class RuleHandlers:
         )
 
 
-def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int) -> list[PermissionsChange]:
+async def _changes(
+    old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int
+) -> list[PermissionsChange]:
     """Return who gains and loses what. Nodes with the same changes are grouped together."""
     known = set(members)
     future = dict.fromkeys(
@@ -210,7 +212,7 @@ def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int
     if not any(name.startswith(LINK_PREFIX) for name in members):
         future[f"{LINK_PREFIX}*"] = None
     changes: dict[tuple[object, ...], PermissionsChange] = {}
-    for name in (*members, *future):
+    async for name in in_turns((*members, *future)):
         before = old.phrases_of(name, now_ms)
         after = new.phrases_of(name, now_ms)
         gains = [phrase for phrase in after if phrase not in before]

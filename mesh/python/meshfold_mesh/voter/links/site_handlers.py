@@ -35,7 +35,6 @@ from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
 from meshfold_mesh.voter.state.link_registry import LinkRegistry, RemoteVoters
 from meshfold_mesh.voter.store.schemas import description_of
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import matches
 from meshfold_security.epochs import unpack_vector
@@ -75,7 +74,7 @@ class SiteHandlers:
         self._book = book
         self._audit = audit
         self._control = control
-        self._catalog = StoreCatalog(control.log, control.rules)
+        self._catalog = control.catalog
 
     async def vouch(self, sender: Identity, query: VouchRequest) -> VouchResponse:
         """Handle `site_vouch`. See `Vouchers.write`."""

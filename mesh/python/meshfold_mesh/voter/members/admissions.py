@@ -161,9 +161,8 @@ class Admissions:
         """Return the retired members that have had the name of a node that joins now."""
         if not (tags := self._control.members.predecessors(name)):
             return None
-        from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 
-        catalog = StoreCatalog(self._control.log, self._control.rules)
+        catalog = self._control.catalog
         keys = (key for key in catalog.dated_revocations() if tag_of(key) in tags)
         retired_ms = max((catalog.revoked_ms(key) or 0 for key in keys), default=0)
         return Predecessors(tags, self._me.clock.now_ms(), retired_ms)

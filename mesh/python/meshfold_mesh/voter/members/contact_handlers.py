@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 from itertools import islice, product
+from operator import attrgetter
 from typing import Final
 
 from msgspec.json import encode
@@ -214,9 +215,11 @@ class ContactHandlers:
         offline_max_ms = self._dormancy.offline_max_ms
         return {
             **{node.tag.hex(): ListedMember("offline", node.name) for node in self.offline()},
-            **{node.tag.hex(): ListedMember("silent", node.name) for node in self._silent()},
+            **{node.tag.hex(): ListedMember("silent", node.name) for node in self.silent()},
             **{
-                node.tag.hex(): ListedMember("alive", "", node.raw, bool(offline_max_ms(node)))
+                node.tag.hex(): ListedMember(
+                    "alive", "", node.raw, bool(offline_max_ms(node)), self._trust.directory.healthy(node.tag)
+                )
                 for node in self._living()
             },
         }
@@ -228,29 +231,26 @@ class ContactHandlers:
     def _may_be_offline(self, member: Identity) -> bool:
         return self._dormancy.may_be_offline(member, self._expected.listened_s)
 
-    def silent(self) -> list[str]:
-        """Return the names of the members that have gone silent without closing or being retired.
+    def silent(self) -> list[Identity]:
+        """Return the members that have gone silent without closing or being retired.
 
         A node with a wrong clock does not count, because it responds although its heartbeats are rejected.
         Neither does a node with two copies, or one that may be offline.
         """
-        return [node.name for node in self._silent()]
-
-    def _silent(self) -> list[Identity]:
         return [node for node in self._absent(with_stopped=False) if not self._may_be_offline(node)]
 
     def _absent(self, *, with_stopped: bool) -> list[Identity]:
         trust = self._trust
         fenced = self._opener.starts.fenced
         heard = [
-            trust.directory.lookup(bytes.fromhex(member.id))
-            for member in trust.directory.members()
-            if not member.alive and (with_stopped or not member.left)
+            node
+            for node in sorted(trust.directory.absent(), key=attrgetter("name", "tag"))
+            if with_stopped or not ((last := trust.directory.last(node.tag)) and last.closing)
         ]
         return [
             node
             for node in (*heard, *self._expected.unheard())
-            if node is not None and not trust.is_retired(node)
+            if not trust.is_retired(node)
             if not self._clock_check.answered(node.tag) and node.tag not in fenced
         ]
 

@@ -34,6 +34,12 @@ class ExpectedMembers:
         self._control = control
         self._started_ms = me.clock.mono_ms()
         self._heard = HeardMembers(me.clock, trust.directory, control)
+        #: the expected members, except for some that this voter has heard from
+        self._unheard: set[bytes] = set()
+        control.log.state.observe(EXPECTED, self._on_record)
+
+    def _on_record(self, key: str, value: bytes, times: int) -> None:
+        (self._unheard.add if times > 0 else self._unheard.discard)(bytes.fromhex(key.removeprefix(EXPECTED)))
 
     @property
     def listened_s(self) -> float:
@@ -44,21 +50,25 @@ class ExpectedMembers:
         """Return the expected members that this voter has not heard from since it started."""
         if self.listened_s < RETURN_S:
             return []
-        tags = self._tags().difference(self._trust.directory.tags(), (self._me.identity.tag,))
+        tags = self._unheard = {tag for tag in self._unheard if self._trust.directory.last(tag) is None}
+        tags.discard(self._me.identity.tag)
         return sorted(self._members(tags), key=lambda node: node.name)
 
     async def record(self) -> None:
-        """Record which members have appeared or stopped. Only the leader does this.
+        """Record which members are online, and which have appeared or stopped. Only the leader does this.
 
         :raises NotLeader, NoQuorum: if it could not be logged
         """
         log = self._control.log
-        # A local mesh stops together with its server, so no voter sees its last nodes stop.
-        if not self._control.leads or self._me.context.embedded:
+        if not self._control.leads:
             return
         directory = self._trust.directory
         async for tag in self._heard.due():
+            await self._control.dormancy.mark_heard(tag)
             key = EXPECTED + tag.hex()
+            if self._me.context.embedded:
+                # A local mesh stops together with its server, so no voter sees its last nodes stop.
+                continue
             if key in log.state.values:
                 if (last := directory.last(tag)) is not None and last.closing:
                     await log.delete(key)
@@ -75,11 +85,6 @@ class ExpectedMembers:
         if node is None or node.name.startswith(OPERATOR) or self._trust.is_retired(node):
             return False
         return MEMBERS + tag.hex() in self._control.log.state.values
-
-    def _tags(self) -> set[bytes]:
-        return {
-            bytes.fromhex(key.removeprefix(EXPECTED)) for key in self._control.log.state.snapshot(EXPECTED)
-        }
 
     def _members(self, tags: set[bytes]) -> Iterator[Identity]:
         """Yield the identities of those that are still members."""

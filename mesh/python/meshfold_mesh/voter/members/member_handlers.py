@@ -16,7 +16,6 @@ from meshfold_mesh.durable.entry import STOP_LEVEL
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.members import (
     MEMBER_APPROVE,
     MEMBER_LIST,
@@ -29,12 +28,14 @@ from meshfold_mesh.protocol.members import (
     RetireMember,
     RetirementGaps,
 )
+from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.rollout import Rollout
 from meshfold_mesh.voter.state.credential_renewal import logged_grants
+from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
 from meshfold_security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -71,14 +72,15 @@ class MemberHandlers:
         handlers.serve(MEMBER_RETIRE, self.retire)
         handlers.serve(MEMBER_REMOVE, self.remove)
 
-    async def members(self, sender: Identity, request: Empty) -> RecordedMembers:
-        """Handle `members`: every member in the log, by name."""
-        rows = [self._row(member) for member in await self._control.members.all()]
+    async def members(self, sender: Identity, request: PageQuery) -> RecordedMembers:
+        """Handle `members`: the next members in the log."""
+        records = self._control.log.state.snapshot(MEMBERS, after=request.after, limit=PAGE_RECORDS_MAX)
+        rows = [self._row(Identity.parse(saved.value)) for saved in records.values()]
         if administers(self._trust.book, sender):
             rows = [structs.replace(row, assigned_roles=self._roles_of(row.name)) for row in rows]
         else:
             rows = [structs.replace(row, rejected="") for row in rows]
-        return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
+        return RecordedMembers(rows, max(records) if len(records) == PAGE_RECORDS_MAX else "")
 
     def _roles_of(self, name: str) -> list[str]:
         return sorted(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from meshfold_core.budget import Budget
 from meshfold_mesh.member.context import Context
@@ -16,6 +17,9 @@ from meshfold_mesh.member.member_list import WAIT_S, ListedMember, MemberList
 from meshfold_security import NodeKeys
 
 __all__ = ("MemberPublisher",)
+
+#: The list is reused for one second per this many members.
+MEMBERS_PER_S: Final = 1000
 
 
 class MemberPublisher:
@@ -40,8 +44,13 @@ class MemberPublisher:
         self._watches = watches
 
     def _update(self) -> None:
-        self._list.update(self._members())
-        self._updated_s = self._loop.time()
+        if self._loop.time() >= self._updated_s + self._reuse_s:
+            self._list.update(self._members())
+            self._updated_s = self._loop.time()
+
+    @property
+    def _reuse_s(self) -> int:
+        return len(self._list.entries) // MEMBERS_PER_S
 
     def changes(self, list_id: str, version: int) -> bytes:
         """The signed changes from a version until now."""
@@ -58,8 +67,9 @@ class MemberPublisher:
             while (list_id, version) == (self._list.id, self._list.version) and now() < end_s:
                 # No message announces that a member has gone silent, so poll. One poll serves all
                 # subscribers.
-                await asyncio.sleep(self._updated_s + HEARTBEAT_S - now())
-                if now() >= self._updated_s + HEARTBEAT_S:
+                pause_s = max(HEARTBEAT_S, self._reuse_s)
+                await asyncio.sleep(min(self._updated_s + pause_s, end_s + HEARTBEAT_S) - now())
+                if now() >= self._updated_s + pause_s:
                     self._update()
         finally:
             self._watches.release(subscriber)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
@@ -28,7 +29,9 @@ from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Handlers, Responder
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.heard_members import HeardMembers
 from meshfold_mesh.voter.state.member_registry import GATEWAYS
+from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_security import Identity
 
 __all__ = ("Rollout",)
@@ -68,11 +71,16 @@ class Rollout:
         self._log = control.log
         self._rules = control.rules
         self._contacts: dict[bytes, _Contact] = {}
+        #: the nodes among those that have not responded
+        self._unanswered: set[bytes] = set()
+        self._heard = HeardMembers(me.clock, trust.directory, control)
+        #: the term and the revision for which all nodes were searched
+        self._searched = (0, 0)
         handlers.serve(GATEWAY_SYNC, self.sync)
 
     def start(self, scope: Scope) -> None:
         """Notify nodes whenever this voter leads."""
-        scope.every("gateway files", SEARCH_S, lambda: self._search(scope))
+        scope.every("gateway files", SEARCH_S, partial(self._search, scope))
 
     async def sync(self, sender: Identity, state: GatewayState) -> GatewayAssignment:
         """Handle `gateway_sync`."""
@@ -105,34 +113,53 @@ class Rollout:
 
     def problems(self) -> Iterator[Problem]:
         """Yield a warning if running nodes have not opted in to their gateway files."""
-        names = [node.name for node in self._living() if self.state_of(node)[0] == "disabled"]
+        disabled = (tag for tag, contact in self._contacts.items() if contact.is_enabled is False)
+        nodes = filter(None, map(self._living, disabled))
+        names = sorted(node.name for node in nodes if self._rules.gateway_of(node.name))
         if names:
             text = f"these nodes do not run the gateway file of their role: {', '.join(names):.800}"
             fix = "start each with `meshfold node run --app gateway`, or change its role"
             yield Problem(ProblemKind.NODE, self._me.name, "gateway files", text, fix, "warning")
 
-    def _living(self) -> list[Identity]:
-        """Return the nodes that can be notified. Without gateway files, that takes no work."""
-        if self._log.leading_term is None or not (self._rules.gateways or self._contacts):
-            return []
-        directory = self._directory
-        others = (directory.lookup(bytes.fromhex(own.id)) for own in directory.members() if own.alive)
-        return [self._me.identity, *(node for node in others if node and not self._me.is_ours(node))]
+    def _living(self, tag: bytes) -> Identity | None:
+        """Return a node if it can be notified."""
+        if tag == self._me.identity.tag:
+            return self._me.identity
+        return self._directory.lookup(tag) if self._directory.alive(tag) else None
 
-    def _search(self, scope: Scope) -> None:
-        revision = self._rules.revision.revision
+    async def _search(self, scope: Scope) -> None:
+        """After a new term or revision, look at all nodes. Otherwise, only at those that were just heard."""
+        term = self._log.leading_term
+        if term is None:
+            self._contacts.clear()
+        if term is None or not (self._rules.gateways or self._contacts):
+            return
+        current = term, self._rules.revision.revision
+        earlier = self._directory.tags() if current != self._searched else sorted(self._unanswered)
+        async for tag in in_turns([self._me.identity.tag, *earlier]):
+            self._notify_if_due(scope, tag)
+        self._searched = current
+        async for tag in self._heard.due():
+            self._notify_if_due(scope, tag)
+
+    def _notify_if_due(self, scope: Scope, tag: bytes) -> None:
         now_ms = self._me.clock.mono_ms()
-        contacts: dict[bytes, _Contact] = {}
-        for node in self._living():
-            due = _Contact(self._directory.incarnation(node.tag), revision, None, now_ms)
-            last = self._contacts.get(node.tag)
-            is_same = last is not None and last[:2] == due[:2]
-            if last and is_same and (last.is_enabled is not None or now_ms - last.at_ms < 1000 * RETRY_S):
-                contacts[node.tag] = last
-            elif self._rules.gateway_of(node.name) or self._state(node):
-                contacts[node.tag] = due
-                scope.isolate("notifying a gateway", self._notify(node, due))
-        self._contacts = contacts
+        due = _Contact(self._directory.incarnation(tag), self._rules.revision.revision, None, now_ms)
+        last = self._contacts.get(tag)
+        node = self._living(tag)
+        if node is not None and last is not None and last[:2] == due[:2]:
+            if last.is_enabled is not None:
+                self._unanswered.discard(tag)
+                return
+            if now_ms - last.at_ms < 1000 * RETRY_S:
+                return
+        if node is not None and (self._rules.gateway_of(node.name) or self._state(node)):
+            self._contacts[tag] = due
+            self._unanswered.add(tag)
+            scope.isolate("notifying a gateway", self._notify(node, due))
+        else:
+            self._contacts.pop(tag, None)
+            self._unanswered.discard(tag)
 
     async def _notify(self, node: Identity, contact: _Contact) -> None:
         with contextlib.suppress(MeshfoldError):

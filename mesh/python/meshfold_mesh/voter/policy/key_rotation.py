@@ -8,13 +8,15 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
+from meshfold_security.capacity import MESH_ROUTES_MAX
+
 __all__ = ("RotationPlan",)
 
 #: Age at which the root gets a new epoch, and with it every route.
 AGE_MS_MAX: Final = 7 * 24 * 3_600_000
 #: Frames after which a route gets a new epoch.
 FRAMES_MAX: Final = 2**32
-ROUTES_MAX: Final = 16_384
+ROUTES_MAX: Final = MESH_ROUTES_MAX
 #: Incarnations of producers that are counted for one route. Beyond that the oldest is dropped.
 INCARNATIONS_MAX: Final = 64
 #: The maximum routes that are rotated at a time. Owners report the counts themselves, so they could otherwise

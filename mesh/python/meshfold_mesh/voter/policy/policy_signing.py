@@ -39,8 +39,9 @@ from meshfold_mesh.voter.policy.last_signed import LastSigned, Rank
 from meshfold_mesh.voter.policy.policy_rules import ended_revocations, follows
 from meshfold_mesh.voter.policy.shared_keys import SharedKeys
 from meshfold_mesh.voter.raft.transport import raft_id
-from meshfold_mesh.voter.state.parsing import parse_all
-from meshfold_security import Grant, Identity, KeyTree, PolicyRecord, voters_hash
+from meshfold_mesh.voter.state.credential_renewal import grants_with
+from meshfold_mesh.voter.state.member_registry import members_with
+from meshfold_security import Identity, KeyTree, PolicyRecord, voters_hash
 
 __all__ = ("PolicySigning",)
 
@@ -231,13 +232,12 @@ class PolicySigning:
 
         :raises FrameRejected: with reason `member` or `policy` if it may not
         """
-        state = self._log.state
         if (proposed.cluster, proposed.voters) != (self._me.context.cluster, voters_hash(self._trust.voters)):
             raise FrameRejected("member", "a record of another set of voters")
         ended = frozenset[bytes]()
         if not known.revoked <= proposed.revoked:
-            grants = await parse_all(Grant.parse, state.snapshot("grant/"))
-            members = await parse_all(Identity.parse, state.snapshot("member/"))
+            grants = await grants_with(self._log, known.revoked)
+            members = members_with(self._log, known.revoked)
             ended = ended_revocations(known, self._me.clock.now_ms(), grants, members)
         if known.log_index and not follows(known, proposed, ended):
             raise FrameRejected("policy", "a record that undoes an earlier change")

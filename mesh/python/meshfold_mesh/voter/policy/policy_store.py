@@ -51,9 +51,8 @@ from meshfold_mesh.voter.policy.policy_rules import (
 from meshfold_mesh.voter.policy.policy_signing import PolicySigning
 from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS_PREFIX
 from meshfold_mesh.voter.policy.shared_keys import SharedKeys
-from meshfold_mesh.voter.state.credential_renewal import GRANTS
-from meshfold_mesh.voter.state.member_registry import RETIRED
-from meshfold_mesh.voter.state.parsing import parse_all
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, grants_with
+from meshfold_mesh.voter.state.member_registry import RETIRED, members_with
 from meshfold_security import Epochs, Grant, Identity, KeyRotation, KeyTree, PolicyRecord, Sealer, voters_hash
 from meshfold_security.codec import Reader
 from meshfold_security.epochs import DEPTH, OUTSIDE
@@ -522,9 +521,10 @@ class PolicyStore:
     async def prune(self, now_ms: int) -> bool:
         """Drop revocations of what has expired. Return whether there were any."""
         await self.lead()
-        grants = await parse_all(Grant.parse, await self._log.snapshot(GRANTS))
-        members = await parse_all(Identity.parse, await self._log.snapshot("member/"))
-        ended = ended_revocations(self.record, now_ms, grants, members)
+        record = self.record
+        grants = await grants_with(self._log, record.revoked)
+        members = members_with(self._log, record.revoked)
+        ended = ended_revocations(record, now_ms, grants, members)
         if not ended:
             return False
         # Otherwise a retired node could come back by proving its key.

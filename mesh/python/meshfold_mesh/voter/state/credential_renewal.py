@@ -13,6 +13,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
+from meshfold_consensus.key_value_store import Index
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import escape_token
@@ -29,15 +30,18 @@ from meshfold_mesh.member.enrolment.local_enrolment import (
 )
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.voter.state.parsing import parse_all
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER, RENEWABLE, RenewalPolicy, logged_renewal_policy
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_security import Grant, Identity
 
 __all__ = (
     "GRANTS",
+    "GRANT_INDEX",
     "RENEW_BEFORE_MS",
     "CredentialRenewal",
     "RenewalResult",
+    "grants_with",
     "is_default",
     "is_revoked",
     "logged_grants",
@@ -71,15 +75,27 @@ def logged_grant(raw: bytes) -> Grant:
     return Grant.parse(raw)
 
 
+#: The grants by each item that a policy can revoke them with: the hashes and the keys of their links.
+GRANT_INDEX: Final = Index(
+    GRANTS,
+    lambda _, raw: (
+        item for link in logged_grant(raw).links for item in (link.hash, link.subject_pub, link.issuer_pub)
+    ),
+)
+
+
 def logged_grants(log: RaftLog, node_pub: bytes) -> list[Grant]:
-    """Return all grants of a node in this voter's applied log, including expired and revoked ones."""
-    # Avoids parsing most of the grants of others.
-    naming = (
-        logged_grant(saved.value)
-        for key, saved in log.state.values.items()
-        if key.startswith(GRANTS) and node_pub in saved.value
-    )
-    return [grant for grant in naming if grant.subject_pub == node_pub]
+    """Return all grants of a node in this voter's applied log, including expired and revoked ones.
+
+    They are in the order in which they were written.
+    """
+    records = sorted(log.state.find(GRANT_INDEX, node_pub).values(), key=attrgetter("version"))
+    return [grant for saved in records if (grant := logged_grant(saved.value)).subject_pub == node_pub]
+
+
+async def grants_with(log: RaftLog, items: Iterable[bytes]) -> list[Grant]:
+    """Return the grants in this voter's applied log that have a link with any of these hashes or keys."""
+    return await parse_all(logged_grant, log.state.find(GRANT_INDEX, *items))
 
 
 def is_revoked(grant: Grant, revoked: frozenset[bytes]) -> bool:
@@ -114,6 +130,7 @@ class CredentialRenewal:
         authority: AuthorityFolder,
         rules: RulesLog,
     ) -> None:
+        log.state.add_index(GRANT_INDEX)
         self._rules = rules
         #: grants that are signed, and not yet in the log
         self.being_written: dict[Grant, RenewalPolicy] = {}
@@ -130,16 +147,12 @@ class CredentialRenewal:
         Expired grants are included, so that a node that was offline for longer than their lifetime receives
         them again.
         """
-        matching = []
         revoked = self._trust.book.policy.revoked
-        for key in self._log.state.snapshot(RENEWABLE):
-            saved = self._log.state.values.get(f"{GRANTS}{key.removeprefix(RENEWABLE)}")
-            # Avoids parsing most of the grants of others.
-            if saved is not None and node_pub in saved.value:
-                grant = logged_grant(saved.value)
-                if grant.subject_pub == node_pub and not is_revoked(grant, revoked):
-                    matching.append(grant)
-        return matching
+        return [
+            grant
+            for grant in logged_grants(self._log, node_pub)
+            if RENEWABLE + grant.hash.hex() in self._log.state.values and not is_revoked(grant, revoked)
+        ]
 
     def renewal_policy_of(self, grant: Grant, member: Identity) -> RenewalPolicy | None:
         """Return the renewal policy of a member's grant, or None if the grant simply expires."""

@@ -1,9 +1,8 @@
 """Tracks how long members are offline, for the `offline_max` and the `dormant_after` of their roles.
 
 Until `offline_max`, an offline member is no problem. After `dormant_after`, it must wait until an operator
-approves it. A running member requests keys from the leader every ten minutes. The control log records the
-time of such a request a few times per limit, and at least daily. Voters and their operators never become
-dormant, because nobody could approve them.
+approves it. The control log records the time of a member's heartbeat or request for keys a few times per
+limit, and at least daily. Voters and their operators never become dormant, because nobody could approve them.
 """
 
 from __future__ import annotations
@@ -29,8 +28,10 @@ __all__ = ("DormancyTracker",)
 #: much extra time.
 STEPS: Final = 8
 STEP_MS_MAX: Final = 86_400_000
-#: A running member requests keys more often than this. It gets that much extra time, too.
-ASKS_MS: Final = 15 * 60_000
+#: The heartbeats of a member are compared with the log once in this time. It gets half as much again as extra
+#: time, too.
+COMPARE_MS: Final = 10 * 60_000
+LATE_MS: Final = COMPARE_MS * 3 // 2
 #: A dormant member is reported as a problem for this long after its last request.
 WAITING_MS: Final = 60_000
 
@@ -49,6 +50,8 @@ class DormancyTracker:
         #: the dormant members that this voter has rejected, by tag, with the monotonic time of the last
         #: rejection
         self._refused: dict[bytes, tuple[Identity, int]] = {}
+        #: by tag: when a heartbeat was last compared with the log, by the monotonic clock
+        self._compared_ms: dict[bytes, int] = {}
 
     def _limit_ms(self, member: Identity) -> int | None:
         limit_ms = self._rules.current.dormant_after_ms(member.name)
@@ -88,7 +91,7 @@ class DormancyTracker:
             return False
         directory = self._trust.directory
         if (silent_s := directory.silent_s(member.tag)) is None:
-            recorded_ms = self._clock.now_ms() - self._seen_ms(member) - self._step_ms(member) - ASKS_MS
+            recorded_ms = self._clock.now_ms() - self._seen_ms(member) - self._step_ms(member) - LATE_MS
             silent_s = max(listened_s, recorded_ms / 1000)
         last = directory.last(member.tag)
         return 1000 * silent_s <= limit_ms and not (last and last.failure)
@@ -97,7 +100,7 @@ class DormancyTracker:
         """Whether a member needs an approval."""
         limit_ms = self._limit_ms(member)
         offline_ms = self._clock.now_ms() - self._seen_ms(member)
-        return limit_ms is not None and offline_ms > limit_ms + self._step_ms(member) + ASKS_MS
+        return limit_ms is not None and offline_ms > limit_ms + self._step_ms(member) + LATE_MS
 
     def require_awake(self, member: Identity) -> None:
         """Check that the member is not dormant.
@@ -113,6 +116,18 @@ class DormancyTracker:
     def _text(self, member: Identity) -> str:
         limit = duration_text(self._limit_ms(member) or 0)
         return f"{member.name} was last online at {utc(self._seen_ms(member))}, and is dormant after {limit}"
+
+    async def mark_heard(self, tag: bytes) -> None:
+        """Call `mark_seen` for the sender of a heartbeat if that is due, unless it is dormant or retired."""
+        now_ms = self._clock.mono_ms()
+        if now_ms - self._compared_ms.get(tag, -COMPARE_MS) < COMPARE_MS or not self._trust.directory.alive(
+            tag
+        ):
+            return
+        member = self._members.by_tag(tag)
+        if member is not None and not (self.is_dormant(member) or self._trust.is_retired(member)):
+            await self.mark_seen(member)
+        self._compared_ms[tag] = now_ms
 
     async def mark_seen(self, member: Identity) -> None:
         """Record that a member is online, if an update is due.

@@ -13,8 +13,13 @@ from typing import Final
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant, logged_grants
-from meshfold_mesh.voter.state.parsing import parse_all
+from meshfold_mesh.voter.state.credential_renewal import (
+    GRANTS,
+    grants_with,
+    is_revoked,
+    logged_grant,
+    logged_grants,
+)
 from meshfold_security import Capability, Grant
 from meshfold_security.earlier_keys import HeldPermission, held_permissions
 from meshfold_security.identity import SKEW_MS
@@ -47,9 +52,18 @@ class HeldPermissions:
         self._changing = asyncio.Lock()
         #: the grants that were recorded here, and may not be in the log yet
         self._coming: list[Grant] = []
-        #: for each node, the entry and the capabilities that last matched. They are cached because comparing
-        #: them takes milliseconds
-        self._settled: dict[bytes, object] = {}
+        #: the nodes whose entries or grants have changed since `forget_ended` has compared them
+        self._unchecked: set[bytes] = set()
+        #: the revocations for which it has done that
+        self._checked_revoked = frozenset[bytes]()
+        log.state.observe(
+            HELD_SINCE, lambda key, *_: self._unchecked.add(bytes.fromhex(key[len(HELD_SINCE) :]))
+        )
+        log.state.observe(GRANTS, self._on_grant)
+
+    def _on_grant(self, key: str, raw: bytes, times: int) -> None:
+        if times < 0:
+            self._unchecked.add(logged_grant(raw).subject_pub)
 
     def of(self, node_pub: bytes) -> list[HeldPermission]:
         """Return a node's permissions. Some may have expired, so check its grants as well."""
@@ -79,29 +93,20 @@ class HeldPermissions:
 
         Call it periodically. Raises the control log's errors.
         """
-        for node_pub in await self._outdated():
+        revoked = self._revoked()
+        newly_revoked = await grants_with(self._log, revoked - self._checked_revoked)
+        self._unchecked.update(grant.subject_pub for grant in newly_revoked)
+        self._checked_revoked = revoked
+        for node_pub in sorted(self._unchecked):
+            await asyncio.sleep(0)
             async with self._changing:
                 coming = [grant for grant in self._still_coming() if grant.subject_pub == node_pub]
-                await self._write(node_pub, [*logged_grants(self._log, node_pub), *coming], ())
-
-    async def _outdated(self) -> list[bytes]:
-        grants: dict[bytes, list[Grant]] = {}
-        for grant in await parse_all(logged_grant, self._log.state.snapshot(GRANTS)):
-            grants.setdefault(grant.subject_pub, []).append(grant)
-        revoked = self._revoked()
-        settled = self._settled
-        self._settled = {}
-        outdated: list[bytes] = []
-        for key, saved in self._log.state.snapshot(HELD_SINCE).items():
-            await asyncio.sleep(0)
-            node = bytes.fromhex(key.removeprefix(HELD_SINCE))
-            standing = [grant for grant in grants.get(node, ()) if not is_revoked(grant, revoked)]
-            inputs = (saved.version, frozenset(grant.capabilities for grant in standing))
-            if settled.get(node) == inputs or self._changed(node, standing, ()) == self.of(node):
-                self._settled[node] = inputs
-            else:
-                outdated.append(node)
-        return outdated
+                self._unchecked.discard(node_pub)
+                try:
+                    await self._write(node_pub, [*logged_grants(self._log, node_pub), *coming], ())
+                except BaseException:
+                    self._unchecked.add(node_pub)
+                    raise
 
     def _still_coming(self) -> list[Grant]:
         now_ms = self._clock.now_ms()

@@ -7,9 +7,10 @@ A tag belongs to its key for ever, because stored events and records name their 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
+from meshfold_consensus.key_value_store import Index
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.member.known_voters import KnownVoters
@@ -28,6 +29,7 @@ __all__ = (
     "RETIRED",
     "SEEN",
     "MemberRegistry",
+    "members_with",
 )
 
 PREFIX: Final = "member/"
@@ -50,6 +52,16 @@ NOTHING_UNSENT: Final = "nothing-unsent/"
 GATEWAYS: Final = "gateway/"
 #: The prefix of the log keys that mark removed members. It is followed by `NAME/TAG`.
 _REMOVED: Final = "removed-member/"
+#: The members by their names. A replica is found by the name of its member.
+_BY_NAME: Final = Index(PREFIX, lambda _, raw: [member_of(Identity.parse(raw).name)])
+_REMOVED_BY_TAG: Final = Index(_REMOVED, lambda key, _: [key.rpartition("/")[2]])
+
+
+def members_with(log: RaftLog, keys: Iterable[bytes]) -> list[Identity]:
+    """Return the members in this voter's applied log that have any of these public keys."""
+    records = {key: log.state.values.get(PREFIX + tag_of(key).hex()) for key in sorted(keys)}
+    members = {key: Identity.parse(saved.value) for key, saved in records.items() if saved is not None}
+    return [member for key, member in members.items() if member.node_pub == key]
 
 
 class MemberRegistry:
@@ -68,6 +80,7 @@ class MemberRegistry:
         self._log = log
         self._revoked = revoked
         self._noting = asyncio.Lock()
+        log.state.add_index(_BY_NAME)
 
     async def all(self) -> list[Identity]:
         """Every member that was not removed, including retired ones.
@@ -81,12 +94,13 @@ class MemberRegistry:
         for voter in self._known_voters.voters:
             if voter.name == name:
                 return voter
-        text = name.encode()
-        for saved in self._log.state.snapshot(PREFIX).values():
-            # Avoids parsing most of the other records.
-            if text in saved.value and self._holds(identity := Identity.parse(saved.value), name):
-                return identity
-        return None
+        return next((node for node in self._family(name) if self._holds(node, name)), None)
+
+    def _family(self, name: str) -> list[Identity]:
+        """Return the current and former members with a name, and their replicas."""
+        return [
+            Identity.parse(saved.value) for saved in self._log.state.find(_BY_NAME, member_of(name)).values()
+        ]
 
     def member_for(self, node: Identity) -> Identity:
         """Return the member that a replica belongs to.
@@ -98,21 +112,20 @@ class MemberRegistry:
 
     def replicas_of(self, member: Identity) -> list[Identity]:
         """Return the named member's replicas that are not retired, from this voter's applied log."""
-        text = f"{member.name}~".encode()
-        records = (saved.value for saved in self._log.state.snapshot(PREFIX).values() if text in saved.value)
         return [
             node
-            for node in map(Identity.parse, records)
+            for node in self._family(member.name)
             if member_of(node.name) == member.name != node.name and not self.is_retired(node.node_pub)
         ]
 
     def predecessors(self, name: str) -> tuple[bytes, ...]:
         """Return the tags of the retired members with a name, also of those that were removed."""
-        snapshot = self._log.state.snapshot
-        text = name.encode()
-        similar = (Identity.parse(saved.value) for saved in snapshot(PREFIX).values() if text in saved.value)
-        retired = {node.tag for node in similar if node.name == name and self.is_retired(node.node_pub)}
-        removed = {bytes.fromhex(key.rpartition("/")[2]) for key in snapshot(f"{_REMOVED}{name}/")}
+        retired = {
+            node.tag for node in self._family(name) if node.name == name and self.is_retired(node.node_pub)
+        }
+        removed = {
+            bytes.fromhex(key.rpartition("/")[2]) for key in self._log.state.snapshot(f"{_REMOVED}{name}/")
+        }
         return tuple(sorted(retired | removed))
 
     def by_tag(self, tag: bytes) -> Identity | None:
@@ -159,9 +172,7 @@ class MemberRegistry:
         if (holder := self._known_voters.by_tag.get(tag) or self.by_tag(tag)) is not None:
             return holder.node_pub != node_pub
         # Only the tag remains of a removed member. Its own key is retired.
-        suffix = f"/{tag.hex()}"
-        is_used = any(key.endswith(suffix) for key in self._log.state.snapshot(_REMOVED))
-        return is_used and not self.is_retired(node_pub)
+        return bool(self._log.state.find(_REMOVED_BY_TAG, tag.hex())) and not self.is_retired(node_pub)
 
     def check_free(self, name: str, node_pub: bytes) -> None:
         """Check that the key may have the name, and that its tag is unique.

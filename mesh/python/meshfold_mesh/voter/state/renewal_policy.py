@@ -15,7 +15,7 @@ from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.record_codec import Codec
 from meshfold_security import Grant
 
-__all__ = ("FOR_EVER", "RENEWABLE", "RenewalPolicy", "logged_renewal_policy")
+__all__ = ("FOR_EVER", "RENEWABLE", "RenewalPolicy", "logged_renewal_policy", "renewal_policy_by_hash")
 
 #: Prefix of the log keys with the renewal policy, before the hash of the grant.
 RENEWABLE: Final = "standing/"
@@ -51,5 +51,10 @@ FOR_EVER: Final = RenewalPolicy()
 
 def logged_renewal_policy(log: RaftLog, grant: Grant) -> RenewalPolicy | None:
     """The renewal policy of a grant, as far as this voter has applied the log. None if it has none."""
-    saved = log.state.values.get(RENEWABLE + grant.hash.hex())
+    return renewal_policy_by_hash(log, grant.hash.hex())
+
+
+def renewal_policy_by_hash(log: RaftLog, grant_hash: str) -> RenewalPolicy | None:
+    """The same for the grant with a hash, in hex."""
+    saved = log.state.values.get(RENEWABLE + grant_hash)
     return None if saved is None else _POLICY.decode(saved.value)

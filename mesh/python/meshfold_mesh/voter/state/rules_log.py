@@ -18,6 +18,7 @@ from meshfold_mesh.rules.gateway_schemas import GatewaySchemas
 from meshfold_mesh.rules.gateways import files_by_role, is_for
 from meshfold_mesh.voter.state.renewal_policy import RenewalPolicy
 from meshfold_security import Grant
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 from meshfold_security.secrecy_rules import ANY_SECRECY, SecrecyRule
 
 __all__ = ("RULES_KEY", "RulesLog")
@@ -26,7 +27,7 @@ RULES_KEY: Final = "rules"
 #: The prefix of the `EARLIER_MAX` keys that hold earlier revisions as a ring.
 EARLIER: Final = "rules-earlier/"
 #: Nodes whose share of the store is remembered.
-NAMES_MAX: Final = 16_384
+NAMES_MAX: Final = MESH_MEMBERS_MAX
 #: A node without a role may use this fraction of the store.
 SMALL_SHARE_PARTS: Final = 64
 _REVISION: Final = Codec("control.rules", Revision, "json")

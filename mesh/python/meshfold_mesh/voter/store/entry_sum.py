@@ -9,7 +9,7 @@ is not certain, such as the first one of a span, a run or a schema, does not joi
 from __future__ import annotations
 
 from meshfold_core.model.address import Address
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import REFILL_HEADER, EntryLabel, EntryRows
 from meshfold_mesh.protocol.store import Retention
 from meshfold_mesh.voter.store.usage import RouteUsage

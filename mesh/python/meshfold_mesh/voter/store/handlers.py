@@ -98,11 +98,11 @@ from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.protocol.writers import DURABLE_WRITER, WriterQuery, WriterResponse
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
-from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.backlog_times import BacklogTimes
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
 from meshfold_mesh.voter.store.change_handlers import ChangeHandlers
 from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
+from meshfold_mesh.voter.store.consumer_creator import ConsumerCreator
 from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
 from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
 from meshfold_mesh.voter.store.declaration_handlers import DeclarationHandlers
@@ -123,7 +123,6 @@ from meshfold_mesh.voter.store.store_catalog import (
     StoreCatalog,
     is_compacted,
 )
-from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.stream_changes import StreamChanges
 from meshfold_mesh.voter.store.stream_monitor import COUNT_S, StreamMonitor, rules_changed
 from meshfold_mesh.voter.store.streams import StoreStreams
@@ -142,9 +141,6 @@ GRANTS_MAX: Final = 4
 DECLARING_MAX: Final = 16
 #: A larger record of a writer is left out of a page of routes.
 LISTED_WRITER_BYTES_MAX: Final = 2048
-#: The most subjects of one consumer, because the server compares each with all others. A partition that
-#: would need more gets the entries of all.
-SUBJECTS_MAX: Final = 1024
 
 
 class StoreHandlers:
@@ -164,14 +160,15 @@ class StoreHandlers:
         handlers: Handlers,
         notify: Callable[[bytes, Call[Any, Any], object], object],
         log: RaftLog,
-        rules: RulesLog,
+        catalog: StoreCatalog,
     ) -> None:
         self._me = me
         self._trust = trust
         self._notify = notify
         self._connection = connection
         self._diagnostics = diagnostics
-        self._catalog = StoreCatalog(log, rules)
+        self._catalog = catalog
+        rules = catalog.rules
         self._quotas = RecordQuotas(log, rules, me.budgets)
         self._request_work = RequestWork(me, trust)
         self._declaring = FairSemaphore(DECLARING_MAX, slots_per_party=2)
@@ -452,9 +449,10 @@ class StoreHandlers:
         if query.has_own_entries and all(self._is_only_writer(sender, address) for address in addresses):
             supersessions = self._supersessions.of(addresses)
             return FollowResponse(0, since_ns, states, supersessions=supersessions, is_bypassed=True)
-        subjects = self._subjects_of(stream, query, sorted(addresses, key=str))
-        await self._request_work.throttle(sender, len(subjects))
-        created = await self._consume(stream, name, sender, query, subjects, since_ns)
+        consumers = ConsumerCreator(stream, name, self._consumers, sender, query)
+        await self._request_work.throttle(sender, len(consumers.subjects))
+        fleet_routes = max(len(self._catalog.index.matching(address.pattern)) for address in addresses)
+        created = await consumers.create(since_ns, fleet_routes)
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return msgspec.structs.replace(
             created,
@@ -469,51 +467,6 @@ class StoreHandlers:
         """Only the leader is sure to know all writers."""
         is_known = self._catalog.leading_term() is not None and not address.placeholders
         return is_known and self._catalog.writers(address.text).keys() <= {node.tag.hex()}
-
-    def _subjects_of(self, stream: StoreStream, query: FollowRoutes, addresses: list[Address]) -> list[str]:
-        subjects = stream.subjects
-        if query.index is not None:
-            return [subjects.index(query.index, address.pattern) for address in addresses]
-        filtered: dict[str, None] = {}
-        for address in addresses:
-            partition = query.partitions.get(address.text)
-            slots = partition.slots if partition is not None and partition.total > 1 else [None]
-            filtered |= dict.fromkeys(subjects.entries(address.pattern, slot) for slot in slots)
-        if len(filtered) > SUBJECTS_MAX:
-            return [subjects.entries(address.pattern) for address in addresses]
-        return list(filtered)
-
-    async def _consume(
-        self,
-        stream: StoreStream,
-        name: str,
-        sender: Identity,
-        query: FollowRoutes,
-        subjects: list[str],
-        since_ns: int,
-    ) -> FollowResponse:
-        """Create the consumer of a query. Return the part of the response that describes it."""
-        if query.first_seq:
-            seq = await stream.start_at(name, query.first_seq, since_ns)
-            from_ns = since_ns
-        else:
-            seq, from_ns = await stream.start_after(name, query.after, since_ns)
-        end_seq = await stream.end_seq(name, subjects, seq, from_ns)
-
-        async def create(token: str, *, pulled: bool) -> FollowResponse:
-            await self._consumers.admit(sender, token)
-            backlog = await stream.consume(
-                name, sender.tag, token, subjects, seq=seq, since_ns=from_ns, pulled=pulled
-            )
-            backlog = max(backlog, 1) if end_seq else backlog
-            return FollowResponse(backlog, since_ns, pull_from=name if pulled else "", end_seq=end_seq)
-
-        if not (query.first_seq and stream.can_pull):
-            pushed = await create(query.inbox, pulled=False)
-            if query.pushed_max is None or pushed.backlog <= query.pushed_max or not stream.can_pull:
-                return pushed
-            # Nobody subscribes to the push consumer, so the server removes it.
-        return await create(stream.pull_token(query.inbox), pulled=True)
 
     async def release(self, sender: Identity, query: ReleaseConsumer) -> Empty:
         """Handle `durable_release`. As with `pull`, a node reaches only its own consumers."""

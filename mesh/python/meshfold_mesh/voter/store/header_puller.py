@@ -9,7 +9,7 @@ from typing import Final
 
 from meshfold_core.errors import MeshfoldError, TransportTimeout
 from meshfold_core.ports.transport import Message, Subscribed
-from meshfold_mesh.durable.client.entry_reader import StreamMessage, delivery_of
+from meshfold_mesh.durable.client.stream_message import StreamMessage, delivery_of
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.protocol.store import PullEntries
 from meshfold_mesh.transport.patient_timer import PatientTimer

@@ -14,7 +14,8 @@ from typing import Final
 
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import MeshfoldError
-from meshfold_mesh.durable.client.entry_reader import EntryReader, StreamMessage
+from meshfold_mesh.durable.client.entry_reader import EntryReader
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.voter.store.header_puller import HeaderPuller
 
 __all__ = ("HeaderReader",)

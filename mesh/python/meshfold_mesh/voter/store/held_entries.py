@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from meshfold_core.model.address import Address
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import EntryLabel
 from meshfold_mesh.protocol.store import StreamOffset
 

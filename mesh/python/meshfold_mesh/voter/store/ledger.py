@@ -18,7 +18,7 @@ from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.ports.invariants import register_invariants
-from meshfold_mesh.durable.client.entry_reader import StreamMessage
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import VOTER_SCHEMA_TAG, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.route_claims import parse_address
@@ -47,7 +47,10 @@ from meshfold_mesh.voter.store.store_times import StoreTimes
 from meshfold_mesh.voter.store.stream import StoreStream, StreamInfo
 from meshfold_mesh.voter.store.usage import RouteUsage
 
-__all__ = ("Ledger",)
+__all__ = (
+    "AT_ONCE",
+    "Ledger",
+)
 
 #: Routes that are checked at once.
 AT_ONCE: Final = 64

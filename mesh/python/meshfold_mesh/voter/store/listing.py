@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 from msgspec import structs
@@ -116,13 +117,19 @@ class StoredRoutes:
         parsed = Address.parse(address)
         if not parsed.placeholders:
             return self._state_of_single(address, layout)
-        matches = sorted(self._matches(parsed.pattern, partition))
-        routes = [(record, self._usage(text)) for text in matches if (record := self._catalog.route(text))]
-        if not routes:
+        by_address = {text: self._usage(text) for text in sorted(self._matches(parsed.pattern, partition))}
+        if not by_address:
             return None
-        usages = [usage for _, usage in routes]
+        usages = by_address.values()
+        # The newest route with a history, or else the newest of all. Decoding all records would take long.
+        newest_first = sorted(by_address, key=lambda text: -by_address[text].newest.seq)
+        routes = (
+            (record, by_address[text]) for text in newest_first if (record := self._catalog.route(text))
+        )
+        newest = next(routes)
+        shown = next((own for own in chain([newest], routes) if own[0].delivery != "latest"), newest)
         return structs.replace(
-            _state(*max(routes, key=lambda match: (match[0].delivery != "latest", match[1].newest.seq))),
+            _state(*shown),
             events=sum(usage.events for usage in usages),
             size_bytes=sum(usage.size_bytes for usage in usages),
             expired_seq=max(usage.expired_seq for usage in usages),
@@ -159,13 +166,12 @@ class StoredRoutes:
 
     def with_events_after(self, address: Address, partition: Partition, seq: int) -> list[str]:
         """Return the matches of a partition that have events after an entry, with the quietest first."""
-        matches = (text for text in self._matches(address.pattern, partition) if self._catalog.route(text))
+        matches = self._matches(address.pattern, partition)
         last = sorted((self._usage(text).last_events.seq, text) for text in matches)
         return [text for last_seq, text in last if last_seq > seq]
 
     def _usages(self, address: Address) -> list[RouteUsage]:
-        matches = self._catalog.index.matching(address.pattern) if address.placeholders else [address.text]
-        return [self._usage(text) for text in matches if self._catalog.route(text)]
+        return list(map(self._usage, self._catalog.index.matching(address.pattern)))
 
     def confirmed_writers(self, addresses: Iterable[Address]) -> list[bytes]:
         """Return `FollowResponse.confirmed`. If there are too many, those that were retired last."""

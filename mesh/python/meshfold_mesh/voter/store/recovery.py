@@ -13,9 +13,8 @@ from msgspec import structs
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_mesh.protocol.store import StreamOffset
-from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.ledger import AT_ONCE, Ledger
 from meshfold_mesh.voter.store.store_catalog import (
-    AT_ONCE,
     USAGE_RECORD,
     StoreCatalog,
     StreamHead,

@@ -15,8 +15,9 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, STOP_SEQ, TASK_STOP_SEQ, unpack
 from meshfold_mesh.protocol.members import ROUTES_LISTED_MAX, RetirementGaps
 from meshfold_mesh.protocol.retirements import complete_until_ns
+from meshfold_mesh.voter.store.ledger import AT_ONCE
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
-from meshfold_mesh.voter.store.store_catalog import AT_ONCE, StoreCatalog, is_compacted
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.streams import StoreStreams
 from meshfold_security import Header, Identity
 

@@ -30,21 +30,20 @@ from meshfold_mesh.voter.store.entry_sum import EntrySum
 from meshfold_mesh.voter.store.expiry_schedule import ExpirySchedule
 from meshfold_mesh.voter.store.purger import Purger
 from meshfold_mesh.voter.store.quotas import Charges
-from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.store_catalog import USAGE_RECORD, RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
 from meshfold_security import Header, Identity
+from meshfold_security.capacity import MESH_MEMBERS_MAX
 
 __all__ = ("RouteUsages",)
 
-#: Usages that are saved at once.
-AT_ONCE: Final = 64
-#: Routes that expire in one turn of the event loop.
+#: Routes that are saved, or that expire, in one turn of the event loop.
 TURN_ROUTES: Final = 256
 #: Entries that are read at once. Each response can have 1 MiB.
 READS_AT_ONCE: Final = 16
 #: Writers whose names are remembered.
-NAMES_MAX: Final = 16_384
+NAMES_MAX: Final = MESH_MEMBERS_MAX
 
 
 class RouteUsages:
@@ -286,13 +285,15 @@ class RouteUsages:
         await self._save(sorted(self.unsaved))
 
     async def _save(self, addresses: list[str]) -> None:
-        for start in range(0, len(addresses), AT_ONCE):
-            some = [address for address in addresses[start : start + AT_ONCE] if address in self._routes]
+        for start in range(0, len(addresses), TURN_ROUTES):
+            some = [address for address in addresses[start : start + TURN_ROUTES] if address in self._routes]
             self.saves += len(some)
             # The purger may change a usage while it is being saved.
             self.unsaved.difference_update(some)
             try:
-                await all_of(self._catalog.put_usage(address, self.of(address)) for address in some)
+                await self._catalog.put_encoded_usages(
+                    {own: USAGE_RECORD.encode(self.of(own)) for own in some}
+                )
             except BaseException:
                 self.unsaved.update(address for address in some if address in self._routes)
                 raise

@@ -20,13 +20,12 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property, reduce
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from meshfold_consensus.key_value_store import KeyValueStore
+from meshfold_consensus.key_value_store import Index, KeyValueStore
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_core.record_codec import Codec, EarlierShape, VersionedCodec
 from meshfold_mesh.base.address_index import AddressIndex
@@ -40,17 +39,17 @@ from meshfold_mesh.protocol.store import DeclareRoute, Retention, StreamOffset, 
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM, alias_of
 from meshfold_mesh.rules.streams import StreamRules
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
-from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
+from meshfold_mesh.voter.state.credential_renewal import logged_grants
 from meshfold_mesh.voter.state.link_registry import PREFIX as LINKS
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.member_registry import EXPECTED, NOTHING_UNSENT
+from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.state.rules_log import RULES_KEY, RulesLog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
 from meshfold_security.grant_store import Policy
 
 __all__ = (
-    "AT_ONCE",
     "GROUPS_RECORD",
     "LIVE",
     "PREFIX",
@@ -78,10 +77,9 @@ PREFIX: Final = "durable/"
 LIVE: Final = "live"
 WRITER_RECORD: Final = Codec("control.writer", Writer)
 USAGE_RECORD: Final = Codec("control.route_usage", RouteUsage)
-#: Usages that are saved at once.
-AT_ONCE: Final = 64
 #: Beyond this number, the oldest tombstones are removed.
 TOMBSTONES_MAX: Final = 16_384
+_WRITERS_BY_TAG: Final = Index(f"{PREFIX}writer/", lambda key, _: [key.rpartition("/")[2]])
 _TOMBSTONE: Final = Codec("control.tombstone", Tombstone)
 _CAPACITY: Final = Codec("control.capacity", int)
 _QUOTAS: Final = Codec("control.quotas", dict[str, int])
@@ -260,7 +258,12 @@ def generation_version(log: RaftLog) -> int:
 
 def decode_usage(value: bytes | None, generation: str) -> RouteUsage:
     """Return the usage that a generation has according to a record, or without one."""
-    usage = RouteUsage(generation) if value is None else USAGE_RECORD.decode(value)
+    return _in_generation(None if value is None else USAGE_RECORD.decode(value), generation)
+
+
+def _in_generation(usage: RouteUsage | None, generation: str) -> RouteUsage:
+    if usage is None:
+        return RouteUsage(generation)
     return usage if usage.generation == generation else usage.continued_in(generation)
 
 
@@ -289,63 +292,40 @@ class StoreCatalog:
     def __init__(self, log: RaftLog, rules: RulesLog) -> None:
         self._log = log
         self.rules = rules
+        log.state.add_index(_WRITERS_BY_TAG)
+        #: the addresses of all routes, including the live ones
+        self.declared = AddressIndex()
+        #: the addresses of the durable routes, and the same by their tags
+        self.index = AddressIndex()
+        self.by_tag: dict[bytes, Address] = {}
+        #: the mirrors by the tag in the ids of their events, and by site
+        self.mirrors: dict[bytes, dict[str, Address]] = {}
+        #: by key: the records that `prefetch` has decoded, with their encodings
+        self._prefetched: dict[str, tuple[bytes, Any]] = {}
+        log.state.observe(f"{PREFIX}route/", self._on_route)
 
-    @cached_property
-    def index(self) -> AddressIndex:
-        """The addresses of the durable routes. From its first use, it is updated while the log is open."""
-        index = AddressIndex()
-        self._observe_durable(lambda address, times: (index.add if times > 0 else index.discard)(address))
-        return index
-
-    @cached_property
-    def declared(self) -> AddressIndex:
-        """The addresses of all routes, including the live ones. It is updated like `index`."""
-        index = AddressIndex()
-
-        def update(key: str, value: bytes, times: int) -> None:
-            change = index.add if times > 0 else index.discard
-            change(key.removeprefix(f"{PREFIX}route/"))
-
-        self._log.state.observe(f"{PREFIX}route/", update)
-        return index
-
-    @cached_property
-    def by_tag(self) -> dict[bytes, Address]:
-        """The addresses of the durable routes by their tags. It is updated like `index`."""
-        addresses: dict[bytes, Address] = {}
-
-        def update(text: str, times: int) -> None:
-            address = Address.parse(text)
-            if times > 0:
-                addresses[address.tag] = address
-            else:
-                addresses.pop(address.tag, None)
-
-        self._observe_durable(update)
-        return addresses
-
-    @cached_property
-    def mirrors(self) -> dict[bytes, dict[str, Address]]:
-        """The mirrors by the tag in the ids of their events, and by site. It is updated like `index`."""
-        mirrors: dict[bytes, dict[str, Address]] = {}
-
-        def update(text: str, times: int) -> None:
-            if (site := (address := Address.parse(text)).site) is None:
-                return
-            by_site = mirrors.setdefault(address.home_tag, {})
-            if times > 0:
-                by_site[site] = address
-            else:
-                by_site.pop(site, None)
-            if not by_site:
-                del mirrors[address.home_tag]
-
-        self._observe_durable(update)
-        return mirrors
+    def _on_route(self, key: str, value: bytes, times: int) -> None:
+        text = key.removeprefix(f"{PREFIX}route/")
+        (self.declared.add if times > 0 else self.declared.discard)(text)
+        if ROUTE_RECORD.decode(value).delivery == LIVE:
+            return
+        address = Address.parse(text)
+        if times > 0:
+            self.index.add(text)
+            self.by_tag[address.tag] = address
+            if address.site is not None:
+                self.mirrors.setdefault(address.home_tag, {})[address.site] = address
+            return
+        self.index.discard(text)
+        self.by_tag.pop(address.tag, None)
+        if address.site is not None:
+            del self.mirrors[address.home_tag][address.site]
+            if not self.mirrors[address.home_tag]:
+                del self.mirrors[address.home_tag]
 
     @cached_property
     def task_producers(self) -> dict[tuple[str, bytes], list[bytes]]:
-        """The producers of tasks without failover, by node id and output tag, updated like `index`."""
+        """The producers of tasks without failover, by node id and output tag. It is kept up to date."""
         producers: dict[tuple[str, bytes], list[bytes]] = {}
 
         def update(key: str, value: bytes, times: int) -> None:
@@ -361,7 +341,7 @@ class StoreCatalog:
 
     @cached_property
     def rewound_tasks(self) -> set[str]:
-        """The keys of the tasks with `TaskRecord.may_supersede`. It is updated like `index`."""
+        """The keys of the tasks with `TaskRecord.may_supersede`. It is kept up to date."""
         keys: set[str] = set()
 
         def update(key: str, value: bytes, times: int) -> None:
@@ -394,16 +374,23 @@ class StoreCatalog:
         """Call a function whenever the record of a linked site changes."""
         self._log.state.observe(f"{LINKS}site/", lambda *_: on_change())
 
-    def _observe_durable(self, count: Callable[[str, int], None]) -> None:
-        def update(key: str, value: bytes, times: int) -> None:
-            if ROUTE_RECORD.decode(value).delivery != LIVE:
-                count(key.removeprefix(f"{PREFIX}route/"), times)
-
-        self._log.state.observe(f"{PREFIX}route/", update)
-
     def _get(self, key: str, codec: VersionedCodec[T]) -> T | None:
         saved = self._log.state.values.get(PREFIX + key)
-        return None if saved is None else codec.decode(saved.value)
+        if saved is None:
+            return None
+        encoded, record = self._prefetched.pop(key, (None, None))
+        return cast("T", record) if encoded is saved.value else codec.decode(saved.value)
+
+    async def prefetch(self, alias: str) -> None:
+        """Decode the routes and usages of a stream for their next use, in many turns of the event loop."""
+        async for address in in_turns(self.addresses("")):
+            codecs: dict[str, VersionedCodec[Any]] = {
+                f"route/{address}": ROUTE_RECORD,
+                _usage_key(address, is_earlier=False): USAGE_RECORD,
+            }
+            for key, codec in codecs.items() if self.streams.of(address) == alias else ():
+                if (saved := self._log.state.values.get(PREFIX + key)) is not None:
+                    self._prefetched[key] = saved.value, codec.decode(saved.value)
 
     def _all(self, prefix: str, codec: VersionedCodec[T]) -> dict[str, T]:
         return {
@@ -467,12 +454,12 @@ class StoreCatalog:
         return {address: record for address in addresses if (record := self.route(address))}
 
     def addresses(self, prefix: str) -> list[str]:
-        """The sorted addresses of the durable routes that begin with `prefix`."""
-        return sorted(address for address in self.index.matching(">") if address.startswith(prefix))
+        """The sorted addresses of the durable routes that begin with `prefix`, which is whole tokens."""
+        return sorted(self.index.matching(f"{prefix}>"))
 
     def usage(self, address: str, generation: str) -> RouteUsage:
         """The usage of a route as it was saved last."""
-        return decode_usage(self.encoded_usages([address]).get(address), generation)
+        return _in_generation(self._get(_usage_key(address, is_earlier=False), USAGE_RECORD), generation)
 
     def encoded_usages(self, addresses: Iterable[str], *, is_earlier: bool = False) -> dict[str, bytes]:
         """The saved usages of routes or their older copies, by address."""
@@ -490,8 +477,7 @@ class StoreCatalog:
 
     def routes_of(self, tag: bytes) -> list[str]:
         """The addresses of the routes that have a writer with this tag."""
-        keys = (key.split("/") for key in self._log.state.snapshot(f"{PREFIX}writer/"))
-        return sorted(address for *_, address, writer in keys if writer == tag.hex())
+        return sorted(key.split("/")[-2] for key in self._log.state.find(_WRITERS_BY_TAG, tag.hex()))
 
     def outputs(self, task: TaskRecord) -> list[Address]:
         """The durable outputs of a task: the routes that it names, if its node is an authorised writer.
@@ -589,9 +575,7 @@ class StoreCatalog:
 
     def grants_of(self, holder: Identity) -> list[Grant]:
         """The grants of a node in the control log, including those that have ended."""
-        records = (saved.value for saved in self._log.state.snapshot(GRANTS).values())
-        grants = (logged_grant(raw) for raw in records if holder.node_pub in raw)
-        return [grant for grant in grants if grant.tag == holder.tag]
+        return logged_grants(self._log, holder.node_pub)
 
     async def put_revoked_ms(self, item: bytes, at_ms: int) -> None:
         """Save when a link or a key was revoked."""
@@ -623,13 +607,13 @@ class StoreCatalog:
 
     async def put_usage(self, address: str, usage: RouteUsage) -> None:
         """Save the usage of a route."""
-        await self._put(f"usage/{address}", USAGE_RECORD.encode(usage))
+        await self.put_encoded_usages({address: USAGE_RECORD.encode(usage)})
 
     async def put_encoded_usages(self, usages: Mapping[str, bytes], *, is_earlier: bool = False) -> None:
         """Save usages or their older copies, by address."""
-        records = [(_usage_key(address, is_earlier=is_earlier), value) for address, value in usages.items()]
-        for start in range(0, len(records), AT_ONCE):
-            await all_of(self._put(*record) for record in records[start : start + AT_ONCE])
+        saved = self.encoded_usages(usages, is_earlier=is_earlier)
+        changed = {address: value for address, value in usages.items() if value != saved.get(address)}
+        await self._log.put_many(PREFIX + _usage_key("", is_earlier=is_earlier), changed)
 
     async def put_writer(self, address: str, tag: bytes, writer: Writer) -> None:
         """Save a writer of a route."""

@@ -22,7 +22,8 @@ import msgspec
 
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import StoreUnavailable, TransportTimeout
-from meshfold_mesh.durable.client.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES, WINDOWED_HEARTBEAT_S
+from meshfold_mesh.durable.client.consumer_buffer import WINDOW_MESSAGES
+from meshfold_mesh.durable.client.entry_reader import HEARTBEAT_S, WINDOWED_HEARTBEAT_S
 from meshfold_mesh.durable.client.jetstream import (
     NO_CONSUMER,
     NO_MESSAGE,
@@ -270,7 +271,11 @@ class StoreStream:
         # A direct consumer is at the leader. Several subjects would each need a call.
         if not self.is_clustered or self._degraded or len(subjects) != 1:
             return 0
-        last = await self._promptly(lambda: self.message(name, last_by_subj=subjects[0]))
+        return await self.last_seq(name, subjects[0], seq, since_ns)
+
+    async def last_seq(self, name: str, subject: str, seq: int, since_ns: int) -> int:
+        """Return the last message that a consumer of one subject would deliver now, or 0. See `consume`."""
+        last = await self._promptly(lambda: self.message(name, last_by_subj=subject))
         return last.seq if last is not None and (last.seq >= seq if seq else last.time_ns >= since_ns) else 0
 
     async def find(self) -> str | None:

@@ -174,14 +174,14 @@ class StreamMonitor:
             head = self._catalog.head(self._stream.alias)
             name = await self._stream.find()
             if ledger is None and head is not None:
-                ledger = self._open(head, term)
+                ledger = await self._open(head, term)
             if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
                 self._ledger = None
                 recovery = None
                 if ledger is not None and head is not None:
                     recovery = LedgerRecovery(self._catalog, self._stream, ledger, head)
                     await recovery.close_ledger()
-                ledger = self._open(await self._begin(name, head, recovery), term)
+                ledger = await self._open(await self._begin(name, head, recovery), term)
             self._ledger = ledger
             self._opened.set()
             yield ledger
@@ -227,7 +227,8 @@ class StreamMonitor:
                 await self._stream.delete_stream(name)
             await self._catalog.remove_head(alias)
 
-    def _open(self, head: StreamHead, term: int) -> Ledger:
+    async def _open(self, head: StreamHead, term: int) -> Ledger:
+        await self._catalog.prefetch(head.alias)
         return Ledger(
             me=self._me,
             trust=self._trust,
