@@ -23,6 +23,7 @@ from benchmarks.workloads import (
     history,
     http_api,
     jobs,
+    large_fleet,
     large_state,
     nexmark,
     plant,
@@ -61,6 +62,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "full-store": full_store.measure,
     "leader": centre.measure_leader,
     "joined-table": centre.measure_joined_table,
+    "large-fleet": large_fleet.measure,
     "floor": jobs.measure_floor,
     "steady": jobs.measure_steady,
     "bulk": jobs.measure_bulk,
@@ -69,17 +71,21 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "camera": camera.measure,
     "slow-sensor": slow_sensor.measure,
 }
+#: These take minutes, and vary little.
+RUN_ONCE: Final = (
+    "idle",
+    "gateway-disk",
+    "gateway-traffic",
+    "slow-sensor",
+    "history",
+    "full-store",
+    "large-fleet",
+)
 
 
 def _medians(name: str, runs: int, *, quick: bool) -> list[Comparison]:
     results: list[list[Comparison]] = []
-    # These take minutes, and vary little.
-    for run in range(
-        1
-        if quick
-        or name in ("idle", "gateway-disk", "gateway-traffic", "slow-sensor", "history", "full-store")
-        else runs
-    ):
+    for run in range(1 if quick or name in RUN_ONCE else runs):
         sys.stderr.write(f"measuring {name}, run {run + 1}\n")
         results.append(WORKLOADS[name](quick=quick))
     return [

@@ -262,6 +262,12 @@ class Bench(contextlib.ExitStack):
         if samples:
             samples.with_suffix(".txt").write_text(profiles.table(self._pids, samples, usage.processor_s))
 
+    def resident_bytes(self, name: str) -> int:
+        """Return the memory that a process uses now."""
+        return int(Path(f"/proc/{self._pids[name]}/statm").read_text().split()[1]) * os.sysconf(
+            "SC_PAGE_SIZE"
+        )
+
     def _used(self) -> Usage:
         if sys.platform != "linux":
             raise OSError("this needs Linux")

@@ -48,6 +48,7 @@ def measure_leader(*, quick: bool) -> list[Comparison]:
     # A new ledger saves more often at first, and then twice a minute.
     sizes, warm_s, seconds = ((2, 4), 0, 2) if quick else ((50, 200), 35, 60)
     rates: list[float] = []
+    resident_bytes: list[int] = []
     with Bench() as bench:
         context = bench.mesh().context
         assert context is not None
@@ -58,13 +59,16 @@ def measure_leader(*, quick: bool) -> list[Comparison]:
             with bench.measuring(f"leader-{size}") as usage:
                 time.sleep(seconds)
             rates.append(usage.processor_s["hub"] / usage.seconds * 1e6)
+            resident_bytes.append(bench.resident_bytes("hub"))
     further_us = (rates[1] - rates[0]) / (sizes[1] - sizes[0])
+    further_kb = (resident_bytes[1] - resident_bytes[0]) / (sizes[1] - sizes[0]) / 1e3
     return [
         *(
             Comparison(f"the leader with {size} devices", "us/s", us)
             for size, us in zip(sizes, rates, strict=True)
         ),
         Comparison("the leader, for each further device", "us/s", further_us),
+        Comparison("its memory, for each further device", "kB", further_kb),
     ]
 
 
