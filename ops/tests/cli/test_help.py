@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
 from meshfold_ops.cli.app import command_tree, run_command
@@ -61,3 +64,9 @@ def test_a_wrong_guess_names_the_right_way(
 ) -> None:
     assert run_command(guess.split()) == 2
     assert advice in capsys.readouterr().err
+
+
+def test_the_command_tree_does_not_import_a_node() -> None:
+    """That would take most of the time of `--help` and of each completion."""
+    code = "import sys, meshfold_ops.cli.app; sys.exit('meshfold_mesh.node' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

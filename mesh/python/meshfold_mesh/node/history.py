@@ -17,8 +17,8 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.position import Position, parse_position
 from meshfold_core.model.route import Route
-from meshfold_mesh.node.declared_routes import Asking, stored_route
 from meshfold_mesh.node.lifecycle import NodeLifecycle
+from meshfold_mesh.rpc.declared_routes import Asking, stored_route
 
 if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap

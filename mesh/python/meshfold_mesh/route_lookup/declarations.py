@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshfold_mesh.node.declared_routes import (
+from meshfold_mesh.rpc.declared_routes import (
     ask_voters,
     declaration_for_reading,
     declarations,

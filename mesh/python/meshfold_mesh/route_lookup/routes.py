@@ -12,7 +12,6 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, Secrecy
-from meshfold_mesh.node.declared_routes import stored_route
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.declarations import DeclaredRoute, Storage
 from meshfold_mesh.protocol.route_rows import RouteRow, RowsQuery
@@ -32,6 +31,7 @@ from meshfold_mesh.route_lookup.declarations import (
     no_declaration,
 )
 from meshfold_mesh.route_lookup.responses import require_response
+from meshfold_mesh.rpc.declared_routes import stored_route
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import AsyncGenerator, Awaitable
+from typing import Any, Final, Protocol
 
 from meshfold_core.errors import ConfigError, NoQuorum, NotLeader, TransportTimeout
 from meshfold_core.model.address import Address
@@ -21,10 +21,6 @@ from meshfold_mesh.protocol.declarations import (
 )
 from meshfold_mesh.protocol.local_routes import LocalRoute
 
-if TYPE_CHECKING:
-    from meshfold_mesh.node.admin import NodeAdmin
-    from meshfold_mesh.node.diagnostics import NodeDiagnostics
-
 __all__ = (
     "Asking",
     "ask_voters",
@@ -38,16 +34,33 @@ __all__ = (
 QUERY_TIMEOUT_S: Final = 3.0
 
 
+class _Admin(Protocol):
+    def query(
+        self, call: Call[RequestT, ResponseT], request: RequestT, /, *, timeout: float
+    ) -> Awaitable[ResponseT]: ...
+
+
+class _Inspector(Protocol):
+    async def own_local_route(self, address: Address) -> LocalRoute: ...
+
+    async def local_routes(self, address: Address) -> Responses[LocalRoute]: ...
+
+
+class _Diagnostics(Protocol):
+    @property
+    def inspector(self) -> _Inspector: ...
+
+
 class Asking(Protocol):
     """The parts of a `Node` that query the mesh."""
 
     @property
-    def admin(self) -> NodeAdmin:
+    def admin(self) -> _Admin:
         """See `Node.admin`."""
         ...
 
     @property
-    def diagnostics(self) -> NodeDiagnostics:
+    def diagnostics(self) -> _Diagnostics:
         """See `Node.diagnostics`."""
         ...
 
