@@ -114,7 +114,9 @@ async def simulate_incident(mesh: SimulatedMesh) -> list[object]:
     centre, *nodes = await mesh.start("centre", *DEPOTS)
     declare_fares(centre)
     depots = dict(zip(DEPOTS, nodes, strict=True))
-    await upload_late_trips(depots, await upload_trips(depots))
+    begin_ns = await upload_trips(depots)
+    await mesh.advance(10)
+    await upload_late_trips(depots, begin_ns)
     await mesh.advance("70s")
     async with contextlib.aclosing(consumer_feed(centre, "fares/centre")) as feed:
         waiting = await anext(feed)

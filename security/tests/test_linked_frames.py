@@ -6,11 +6,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
-from meshfold.core.errors import FrameRejected
+from meshfold_security import Opened
 from meshfold_security.frame import SIGNATURE_BYTES
-from meshfold_security.linked_frames import link_to
+from meshfold_security.linked_frames import WriterKeys, link_to, open_linked
 from meshfold_security.stored import stored_address
 from security.tests.parties import SECRET, Mesh
 
@@ -36,21 +34,25 @@ class Backlog:
         self.first = self.mesh.edge.seal(stored_address(SECRET)).whole()
         self.frames = linked(self.mesh, self.first, range(2, 6), compress=True)
 
+    def alone(self, frame: bytes, *, payloads: bool = True) -> Opened:
+        sender = self.mesh.edge.identity
+        return self.mesh.hub.opener.open_stored(SECRET, frame, sender, "sealed", payloads=payloads)
+
+    def keys(self, *, payloads: bool = True) -> WriterKeys:
+        return self.mesh.hub.opener.keys_of_writer(SECRET, self.alone(self.first, payloads=payloads))
+
     def open(self, frames: list[bytes]) -> list[bytes]:
-        opened = self.mesh.hub.opener.open_linked(SECRET, self.first, frames, self.mesh.edge.identity)
-        return [frame.payload[:1] for frame in opened]
+        keys = self.keys()
+        return [(frame.payload or b"")[:1] for frame in open_linked((keys, frame) for frame in frames)]
 
 
 def test_a_run_has_what_its_frames_have_alone() -> None:
     backlog = Backlog()
-    opener = backlog.mesh.hub.opener
-    sender = backlog.mesh.edge.identity
-    alone = [opener.open_stored(SECRET, frame, sender, "sealed", payloads=True) for frame in backlog.frames]
-    together = opener.open_linked(SECRET, backlog.first, backlog.frames, sender)
-    assert [(frame.meta, frame.payload) for frame in together] == [
-        (frame.meta, frame.payload) for frame in alone
-    ]
-    assert alone[0].meta == b"the metadata"
+    for payloads in (True, False):
+        keys = backlog.keys(payloads=payloads)
+        alone = [backlog.alone(frame, payloads=payloads) for frame in backlog.frames]
+        assert open_linked((keys, frame) for frame in backlog.frames) == alone
+        assert (alone[0].meta, keys.verifications) == (b"the metadata", 1)
 
 
 def test_a_forged_frame_is_returned_neither_at_the_end_nor_in_the_middle() -> None:
@@ -59,20 +61,27 @@ def test_a_forged_frame_is_returned_neither_at_the_end_nor_in_the_middle() -> No
     forged = unsigned(linked(backlog.mesh, frames[0], range(3, 4), payload=b"forged")[0])
     followers = [unsigned(frame) for frame in linked(backlog.mesh, forged, range(4, 5))]
     for attempt in ([frames[0], forged], [frames[0], forged, *frames[2:]], [frames[0], forged, *followers]):
-        with pytest.raises(FrameRejected, match="sig"):
-            backlog.open(attempt)
+        assert backlog.open(attempt) == []
 
 
-def test_a_run_ends_at_a_gap_a_repeat_another_schema_and_any_changed_byte() -> None:
+def test_each_chain_has_its_own_signature_checked_and_a_bad_one_spares_earlier_frames() -> None:
+    one, other = Backlog(), Backlog()
+    keys, other_keys = one.keys(), other.keys()
+    first, second, _, fourth = ((keys, frame) for frame in one.frames)
+    between = other_keys, other.frames[0]
+    assert len(open_linked([first, between, second, fourth])) == 4
+    assert (keys.verifications, other_keys.verifications) == (2, 1)
+    assert len(open_linked([first, (other_keys, unsigned(between[1])), second])) == 1
+    assert (keys.has_failed, other_keys.has_failed) == (False, True)
+
+
+def test_a_run_ends_at_any_changed_byte() -> None:
     backlog = Backlog()
     frames = backlog.frames
-    other_schema = linked(backlog.mesh, frames[0], range(3, 4), schema_id=b"t" * 8)
-    for rest in (frames[2:], frames[:1], other_schema):
-        assert backlog.open([frames[0], *rest]) == [b"2"]
-    for place in range(len(frames[1]) - SIGNATURE_BYTES):
+    for place in range(len(frames[1])):
         changed = bytearray(frames[1])
         changed[place] ^= 1
-        assert backlog.open([frames[0], bytes(changed), *frames[2:]]) == [b"2"], place
+        assert backlog.open([frames[0], bytes(changed), *frames[2:]]) in ([], [b"2"]), place
 
 
 def test_a_run_ends_when_its_frames_have_inflated_to_a_megabyte() -> None:

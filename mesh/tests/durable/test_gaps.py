@@ -7,6 +7,7 @@ import contextlib
 import random
 import shutil
 import time
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -16,13 +17,13 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.durable.test_progress_reports import read
+from mesh.tests.support.lossy_readers import lossy_readers
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.store_faults import api, disk_of
 from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.durable import ReaderOffset
-from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import pack, unpack
@@ -67,35 +68,37 @@ def remove_outboxes(mesh: SimulatedMesh, node: str) -> None:
         (shutil.rmtree if path.is_dir() else Path.unlink)(path)
 
 
-def hide_entry(
-    monkeypatch: pytest.MonkeyPatch, r: mf.Route[int], index: int, *, has_runs: bool = True
-) -> None:
+@pytest.fixture
+def patches() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def hide_entry(patches: contextlib.ExitStack, r: mf.Route[int], index: int, *, has_runs: bool = True) -> None:
     """Keep the events of one entry, and their copies, from all readers. Nobody refills them.
 
     :param has_runs: whether the numbers begin again when the writer restarts
     """
     numbers: dict[object, int] = {}
-    poll = EntryReader.poll
 
     def is_kept(frame: bytes) -> bool:
         header = Header.parse(frame)
         name = has_runs and header.incarnation, header.first_seq
         return not header.n_events or numbers.setdefault(name, len(numbers)) != index
 
-    async def lossy(reader: EntryReader) -> StreamMessage | None:
-        entry = await poll(reader)
-        if entry and entry.data and entry.subject.endswith(r.address):
+    def lossy(entry: StreamMessage) -> StreamMessage | None:
+        if entry.data and entry.subject.endswith(r.address):
             frames = list(filter(is_kept, unpack(entry.data)))
             return entry._replace(data=pack(frames)) if frames else None
         return entry
 
-    monkeypatch.setattr(EntryReader, "poll", lossy)
+    patches.enter_context(lossy_readers(lossy))
 
 
 @pytest.mark.parametrize("writer", ["node", "node, with partitions", "task", "task with failover"])
 @pytest.mark.seeds([0], new=11)
 async def test_a_random_entry_that_vanishes_taints_only_its_result(
-    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, writer: str, seed: int
+    simulated_mesh: SimulatedMesh, patches: contextlib.ExitStack, writer: str, seed: int
 ) -> None:
     async def copier_app(node: mf.Node, stop: asyncio.Event) -> None:
         node.pipe(FLEET.of("truck-1")).into(COPIES, failover="failover" in writer)
@@ -103,9 +106,7 @@ async def test_a_random_entry_that_vanishes_taints_only_its_result(
     mesh = simulated_mesh
     is_task = writer.startswith("task")
     lost = random.Random(f"{writer} {seed}").randrange(6)
-    hide_entry(
-        monkeypatch, COPIES if is_task else FLEET.of("truck-1"), lost, has_runs="failover" not in writer
-    )
+    hide_entry(patches, COPIES if is_task else FLEET.of("truck-1"), lost, has_runs="failover" not in writer)
     app = summing(
         COPIES if is_task else FLEET, "30s", **({"partitions": 2} if "partitions" in writer else {})
     )
@@ -129,11 +130,11 @@ async def test_a_random_entry_that_vanishes_taints_only_its_result(
 
 
 async def test_a_reader_without_reports_gets_the_gap_with_the_next_batch(
-    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+    simulated_mesh: SimulatedMesh, patches: contextlib.ExitStack
 ) -> None:
     mesh = simulated_mesh
     r = FLEET.of("truck-1")
-    hide_entry(monkeypatch, r, 1)
+    hide_entry(patches, r, 1)
     office, truck = await mesh.start("office", "truck-1")
     for time_ns in (10, 20, 30, 40):
         await truck.publish(r, 1, time=time_ns, until="broker")

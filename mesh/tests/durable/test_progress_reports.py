@@ -140,7 +140,7 @@ async def test_other_readers_see_only_the_events(simulated_mesh: SimulatedMesh) 
 
 
 @pytest.mark.parametrize("own", [True, False])
-async def test_coalescing_does_not_hide_that_an_event_was_ahead(
+async def test_joining_frames_does_not_hide_that_an_event_was_ahead(
     simulated_mesh: SimulatedMesh, own: bool
 ) -> None:
     edge = await simulated_mesh.start("edge")

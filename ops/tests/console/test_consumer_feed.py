@@ -66,7 +66,10 @@ async def test_an_incident_is_shown_as_far_as_the_role_allows(simulated_mesh: Si
     )
     declare_fares(centre)
     by_name = dict(zip(DEPOTS, depots, strict=True))
-    await upload_late_trips(by_name, await upload_trips(by_name))
+    begin_ns = await upload_trips(by_name)
+    # Nothing is late that a new pipeline finds in the store.
+    await mesh.advance(10)
+    await upload_late_trips(by_name, begin_ns)
     await mesh.stop("depot-west")
     stopped_ms = time.time_ns() // 10**6
     await mesh.advance("2m")

@@ -28,7 +28,8 @@ from meshfold_security.key_store import KeyStore
 from meshfold_security.key_tree import KeyTree
 from meshfold_security.keyring import Keyring
 from meshfold_security.keys import NodeKeys, check_ed25519_public, check_x25519_public, tag_of, verify
-from meshfold_security.open import Opened, OpenedControl, Opener
+from meshfold_security.open import OpenedControl, Opener
+from meshfold_security.opened import Opened
 from meshfold_security.policy_record import PolicyRecord, voters_hash
 from meshfold_security.policy_tracker import PolicyTracker
 from meshfold_security.proof_of_possession import Challenges, prove_possession

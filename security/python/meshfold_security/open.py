@@ -9,10 +9,10 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
 
 from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.address import Address
@@ -33,14 +33,15 @@ from meshfold_security.incarnations import IncarnationRegistry
 from meshfold_security.key_tree import unwrap
 from meshfold_security.keyring import Keyring
 from meshfold_security.keys import NodeKeys, verify, verifying_key
-from meshfold_security.linked_frames import LINK_BYTES, LinkedFrame, follow_links, inflate
+from meshfold_security.linked_frames import COMMON, LINK_BYTES, WriterKeys
+from meshfold_security.opened import Opened
 from meshfold_security.policy_tracker import PolicyTracker
 from meshfold_security.prediction import FIXED, PREDICTED_BYTES_MAX, Prediction
 from meshfold_security.replay import ReplayGuard
 from meshfold_security.seal import SIG_DOMAIN, box_info, section_aad, signed_bytes, subkey
 from meshfold_security.stored import PROGRESS_SCHEMA, stored_address
 
-__all__ = ("RESTARTED", "Opened", "OpenedControl", "Opener")
+__all__ = ("RESTARTED", "OpenedControl", "Opener")
 
 #: The exclusive upper bound of sequence numbers.
 SEQ_MAX: Final = 2**64 - 1
@@ -58,20 +59,6 @@ RESTARTED: Final = "restarted"
 _SEALED: Final = Flags.ENC | Flags.SIG
 #: Returns key and commitment for a class, a route and its epochs.
 _KeyOf = Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]]
-
-
-class Opened(NamedTuple):
-    """A batch from a valid frame. `payload` is None in the metadata-only form.
-
-    `partial` is true for a valid chunk of a batch that is not complete yet;
-    `meta` is then empty and `payload` is None.
-    """
-
-    header: Header
-    sender: Identity
-    meta: bytes
-    payload: bytes | None
-    partial: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,24 +256,23 @@ class Opener(ForkGuarded):
         key_of = self._keyring.recorded_key
         return self._sections("m", stored_address(address), header, frame, me, (meta, b""), key_of)[0]
 
-    def open_linked(
-        self, address: Address, previous: bytes, frames: Sequence[bytes], sender: Identity
-    ) -> list[LinkedFrame]:
-        """Open the stored frames that follow `previous`, which `open_stored` must have accepted.
+    def keys_of_writer(self, address: Address, opened: Opened) -> WriterKeys:
+        """Return what `open_linked` needs for frames like an encrypted one that `open_stored` has opened.
 
-        Stops at the first frame that is not linked, or at the size limit of `inflate`. Raises the same errors
-        as `open_stored`.
+        :raises KeyMissing: if this node no longer has its keys
         """
-        header = Header.parse(previous)
+        header, sender, _, payload, _ = opened
         bound = stored_address(address)
-        meta, payload = (
-            self._section_key(key_class, bound, header, sender, self._keyring.recorded_key)[:2]
-            for key_class in "md"
+        key_of = self._keyring.recorded_key
+        return WriterKeys(
+            header,
+            COMMON.unpack_from(header.encode()),
+            sender,
+            verifying_key(sender.node_pub),
+            SIG_DOMAIN + b"\0" + bound.digest,
+            self._section_key("m", bound, header, sender, key_of)[:2],
+            None if payload is None else self._section_key("d", bound, header, sender, key_of)[:2],
         )
-        linked = follow_links(previous, frames, meta, payload)
-        if linked:
-            self.verify_stored(address, frames[len(linked) - 1], sender, "sealed")
-        return inflate(linked)
 
     def verify_stored(
         self, address: Address, frame: bytes, sender: Identity, secrecy: str, form: Literal["d", "m"] = "d"

@@ -10,15 +10,14 @@ from datetime import UTC, datetime
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final
-from unittest import mock
 
 import meshfold as mf
+from mesh.tests.support.lossy_readers import lossy_readers
 from meshfold.actors import Effects
 from meshfold.testing import Fault as Outage
 from meshfold.testing import SimulatedMesh, SimulatedSource, simulate
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
-from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import pack, unpack
 from meshfold_native import Gap
@@ -74,12 +73,7 @@ _REWIND: Final = re.compile(r"`meshfold (consumer rewind ([^\s`]+)[^`]*)`")
 def run_in_mesh(plan: Plan) -> Outcome:
     async def scenario(mesh: SimulatedMesh) -> Outcome:
         run = _Run(plan, mesh)
-        poll = EntryReader.poll
-
-        async def lossy(reader: EntryReader) -> StreamMessage | None:
-            return run.without_hidden(await poll(reader))
-
-        with mock.patch.object(EntryReader, "poll", lossy):
+        with lossy_readers(run.without_hidden):
             return await run.run()
 
     return simulate(scenario, seed=plan.seed, rules=_rules(plan), grace=GRACE)
@@ -446,7 +440,7 @@ class _Run:
             shutil.copytree(source, target)
             site.launch(name)
 
-    def without_hidden(self, entry: StreamMessage | None) -> StreamMessage | None:
+    def without_hidden(self, entry: StreamMessage) -> StreamMessage | None:
         """Return an entry without the frames that have a lost event. Nobody refills them."""
 
         def is_kept(frame: bytes) -> bool:
@@ -454,7 +448,7 @@ class _Run:
             run = header.sender_tag, header.address_tag, header.incarnation
             return all((*run, header.first_seq + more) not in self._hidden for more in range(header.n_events))
 
-        if not (self._hidden and entry and entry.data and ".meter." in entry.subject):
+        if not (self._hidden and entry.data and ".meter." in entry.subject):
             return entry
         frames = list(filter(is_kept, unpack(entry.data)))
         return entry._replace(data=pack(frames)) if frames else None

@@ -13,7 +13,7 @@ from meshfold_core.model.route import Route
 __all__ = ("RouteFinder",)
 
 #: The size of the cache of routes that were matched through placeholders. The oldest entry is evicted first.
-MATCHED_MAX: Final = 16_384
+MATCHED_MAX: Final = 65_536
 
 
 class RouteFinder:

@@ -75,21 +75,34 @@ class BatchDecoder:
                     self._reject("snapshot", batch.route.text)
             return DecodedBatch([], is_refused=True)
         try:
-            return DecodedBatch(await self._converted(batch, self._intakes[given]))
+            return self.decode_events(batch)
+        except SchemaMismatch as error:
+            if not given.placeholders and await self._log.awaits_newer_program(batch):
+                raise _waiting_for_program(batch.route.text, error.what) from None
+            return self.decode_events(batch, error)
+
+    def decode_events(self, batch: Batch, mismatch: SchemaMismatch | None = None) -> DecodedBatch:
+        """Like `decode` for a batch of events, without asking the voters.
+
+        :param mismatch: the error of an earlier call, which makes all events invalid
+        :raises SchemaMismatch: if its schema is incompatible
+        """
+        try:
+            return DecodedBatch(
+                self._converted(batch, self._intakes[self._routes.given(batch.route)], mismatch)
+            )
         except DecodeError as error:
             self._reject("batch", batch.route.text)
             return DecodedBatch([], error.what)
 
-    async def _converted(self, batch: Batch, intake: Intake) -> list[WorkItem]:
+    def _converted(self, batch: Batch, intake: Intake, mismatch: SchemaMismatch | None) -> list[WorkItem]:
         route = batch.route
         if batch.is_out_of_order or (batch.is_refilled and self._needs_order):
             batch = replace(batch, late=True)
-        try:
+        if mismatch is None:
             events, invalid = intake.events(batch, cache_values=self._cache_values)
-        except SchemaMismatch as error:
-            if not intake.route.placeholders and await self._log.awaits_newer_program(batch):
-                raise _waiting_for_program(route.text, error.what) from None
-            events, invalid = intake.incompatible_events(batch, error)
+        else:
+            events, invalid = intake.incompatible_events(batch, mismatch)
         if [event.seq for event in events] != list(range(batch.first_seq + batch.seen, batch.last_seq + 1)):
             raise DecodeError(
                 "the events of the batch do not match its frame header",

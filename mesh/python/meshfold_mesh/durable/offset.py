@@ -320,9 +320,10 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         """Return the numbers of a source, to add to them at once."""
         sources = self.sources
         if (seen := sources.get(source)) is not None:
-            if next(reversed(sources)) != source:
-                del sources[source]
-            sources[source] = seen
+            if isinstance(sources, OffsetTable):
+                sources.move_to_end(source)
+            else:
+                sources[source] = sources.pop(source)
             return seen
         seen = sources[source] = SequenceRanges()
         if len(sources) > min(route_sources_max, SOURCES_MAX):

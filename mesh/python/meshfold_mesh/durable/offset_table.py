@@ -62,6 +62,14 @@ class OffsetTable(dict[K, V]):
             if not index[key[:length]]:
                 del index[key[:length]]
 
+    def move_to_end(self, key: K) -> None:
+        """Make a key the newest one, and record that its value changes."""
+        super().__setitem__(key, super().pop(key))
+        self._record(key)
+        for length, index in self._indexes.items():
+            keys = index[key[:length]]
+            keys[key] = keys.pop(key)
+
     # The following methods of `dict` would bypass the two above.
 
     def pop(self, key: Any, /, *default: Any) -> Any:

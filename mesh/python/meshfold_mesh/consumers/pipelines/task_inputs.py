@@ -64,8 +64,8 @@ __all__ = ("CurrentBatch", "TaskInputs")
 #: Seconds between two checks of a full dead-letter store.
 FULL_S: Final = 0.2
 #: No further batch joins a work item with this many batches or events, or after this time of storage.
-BATCHES_MAX: Final = 64
-EVENTS_MAX: Final = 256
+BATCHES_MAX: Final = 256
+EVENTS_MAX: Final = 1024
 SPAN_NS: Final = 10**9
 
 
@@ -200,6 +200,10 @@ class TaskInputs(ABC):
     @abstractmethod
     def _has_arrived(self) -> bool:
         """Whether `_poll` probably has a batch without waiting."""
+
+    def _take_arrived(self) -> bool:
+        """Add the batches that need no waiting, while `_may_read_ahead`. Return whether there were any."""
+        return False
 
     async def _decode(self, current: CurrentBatch) -> None:
         """Call `_begin`, if `_poll` has not."""
@@ -438,7 +442,8 @@ class TaskInputs(ABC):
         with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout(STEP_S):
                 while self._may_read_ahead():
-                    await self._poll()
+                    if not self._take_arrived():
+                        await self._poll()
                     if batches[-1].items is None:
                         await self._decode(batches[-1])
 
@@ -556,9 +561,8 @@ class TaskInputs(ABC):
             events += len(item.events)
             usable += 0 if item.unusable else len(item.events)
         if not decoded.is_refused:
-            self._account(
-                batch, usable, events - usable if events > usable and self._counts_unusable(route) else 0
-            )
+            unusable = events - usable if events > usable and self._counts_unusable(route) else 0
+            self._account(self._accounts[route], batch, usable, unusable)
         elif self._counts_unusable(route):
             graph.counters["refused"] += batch.count
         if decoded.error:
@@ -634,13 +638,14 @@ class TaskInputs(ABC):
         self._unread.record(current.batch)
         self.done_bytes += current.size_bytes
 
-    def _account(self, batch: Batch, usable: int, unusable: int) -> None:
+    def _account(self, accounts: Accounts, batch: Batch, usable: int, unusable: int) -> None:
         """Count the events of a batch, and what is missing before it."""
-        accounts = self._accounts[self._routes.given(batch.route)]
         account = accounts.of(batch)
-        account.drop(batch.loss_reason, batch.missed)
-        account.drop("epoch_unknown", self.reader.unreadable - self._unreadable)
-        self._unreadable = self.reader.unreadable
+        if batch.missed:
+            account.drop(batch.loss_reason, batch.missed)
+        if unreadable := self.reader.unreadable - self._unreadable:
+            account.drop("epoch_unknown", unreadable)
+            self._unreadable += unreadable
         if usable and (batch.is_out_of_order or (batch.is_refilled and self._graph.spec.ordered_inputs)):
             self._graph.counters["reordered"] += usable
         if batch.recovered or batch.resent:

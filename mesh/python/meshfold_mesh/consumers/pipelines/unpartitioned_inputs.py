@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import MeshfoldError
+from meshfold_core.errors import MeshfoldError, SchemaMismatch
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.batch_decoder import BatchDecoder
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
@@ -137,6 +138,22 @@ class UnpartitionedInputs(TaskInputs):
                     self._add(*seeker.start)
         elif (batch := await log_reader.poll(join=self._may_join)) is not None:
             self._add(batch, stream_offset)
+
+    def _take_arrived(self) -> bool:
+        reader = self._log_reader
+        batches = self._batches
+        count = len(batches)
+        join = self._may_join
+        while not self._seeker:
+            stream_offset = reader.offset.stream_offset
+            if (batch := reader.take(join=join)) is None:
+                break
+            self._add(batch, stream_offset)
+            with contextlib.suppress(SchemaMismatch):
+                self._begin(batches[-1], self._decoder.decode_events(batch))
+            if not self._may_read_ahead():
+                break
+        return len(batches) > count
 
     async def _decode(self, current: CurrentBatch) -> None:
         batch = current.batch

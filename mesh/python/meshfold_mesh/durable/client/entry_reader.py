@@ -179,6 +179,14 @@ class EntryReader:
                 return
             yield item
 
+    @property
+    def first(self) -> StreamMessage | None:
+        """The first of `upcoming`."""
+        consumer = self._consumer
+        if consumer is None or consumer.needs_successor or not consumer.queue:
+            return None
+        return item if isinstance(item := consumer.queue[0], StreamMessage) else None
+
     def take(self) -> StreamMessage:
         """Return the first of `upcoming`."""
         consumer = self._consumer

@@ -35,7 +35,6 @@ from meshfold_mesh.durable.entry import (
     is_snapshot,
 )
 from meshfold_mesh.durable.offset import ReaderOffset
-from meshfold_mesh.durable.reading.coalescer import FrameCoalescer
 from meshfold_mesh.durable.reading.deduplicator import Deduplicator
 from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.frames import TURN_FRAMES, Crossing, StoredFrame, StoredFrames
@@ -43,6 +42,7 @@ from meshfold_mesh.durable.reading.home_order import HomeOrder, may_need_order
 from meshfold_mesh.durable.reading.lost_entries import LostEntries
 from meshfold_mesh.durable.reading.mirror_losses import MIRROR_LOSSES, report_of_loss
 from meshfold_mesh.durable.reading.missing_events import MissingEvents
+from meshfold_mesh.durable.reading.read_ahead import ReadAhead
 from meshfold_mesh.durable.reading.site_frames import SiteFrames
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.store import FollowResponse
@@ -131,7 +131,7 @@ class BrokerBatches:
         #: The permission that this node needs for each route. It is fixed, so that losing a grant stops the
         #: reader.
         self._actions = {route.address: opener.action_for(route) for route in routes}
-        self._runs = FrameCoalescer(opener, self._frames)
+        self._ahead = ReadAhead(opener, offset)
         self._following: FollowResponse | None = None
         self._now = asyncio.get_running_loop().time
         #: When the voters were last queried, and the last entry that had been read by then.
@@ -218,7 +218,8 @@ class BrokerBatches:
         duplicates = deduplicator.duplicates
         batch = deduplicator.add(entry, route, opened, description)
         # An offset that has moved to the broker may have events from the outboxes of another node.
-        if opened.header.sender_tag == self._opener.tag or not self.missing.reads_outboxes:
+        may_be_own = opened.header.sender_tag == self._opener.tag or not self.missing.reads_outboxes
+        if may_be_own and deduplicator.offset.ahead:
             copies = self.missing.count_copies(route, entry, deduplicator.duplicates - duplicates)
             deduplicator.duplicates -= copies
             if batch is not None:
@@ -234,6 +235,8 @@ class BrokerBatches:
 
         :param wait: False takes only what has arrived
         """
+        if self._frames.needs_pause:
+            await self._frames.pause()
         self._check_consumer()
         if self._expired:
             return self.deduplicator.gaps.add_expired(self._expired.popleft())
@@ -244,17 +247,26 @@ class BrokerBatches:
             entry = next(self.entries.upcoming(), None)
             if (entry or self._frames.caught_up) and (report := await self._lost.report_before(entry)):
                 return report
-            if wait and not self.entries.is_ready:
-                await self.entries.wait()
-                self._check_consumer()
+        if wait and (self._lasting or self._lost.is_active) and not self._frames.is_ready:
+            await self.entries.wait()
+            # The caller sees the voters' response before the first batch, and `_lost` the next entry.
+            if self.has_new_consumer() or self._lost.is_active or not self.entries.is_ready:
+                await self._check_end()
                 return None
-        if join and not self._lost.is_pending and (joined := self._take_run()) is not None:
-            return joined
-        batch = await self._frames.poll(self._take, wait=wait)
+        if (batch := self._take_next_events(join=join and not self._lost.is_pending)) is not None:
+            return batch
+        batch = await self._frames.poll(self._take_next, wait=wait)
         self._check_consumer()
-        if batch is None and self._lasting and self.entries.is_idle and not self.entries.is_bypassed:
+        if batch is None:
             await self._check_end()
         return batch
+
+    def take(self, *, join: bool) -> Batch | None:
+        """See `LogReader.take`."""
+        self._check_consumer()
+        if self._expired or self._lost.is_active or (self._order is not None and self._has_held_frames):
+            return None
+        return self._take_next_events(join=join)
 
     async def _take_held(self, order: HomeOrder) -> Batch | None:
         self._released += 1
@@ -262,7 +274,6 @@ class BrokerBatches:
             await asyncio.sleep(0)
         deduplicator = self.deduplicator
         if (upcoming := order.upcoming()) is None:
-            self._runs.forget()
             self.entries.caught_up = False
             await self.entries.close()
             if (after := order.read_again(deduplicator.finished)) is not None:
@@ -279,20 +290,40 @@ class BrokerBatches:
         deduplicator.advance()
         return replace(batch, is_out_of_order=True) if batch and is_out_of_order else batch
 
-    def _take_run(self) -> Batch | None:
-        """The next `poll` takes a single frame again, which gives other tasks a turn."""
-        run = self._runs.next()
-        if run is None:
+    def _take_next_events(self, *, join: bool) -> Batch | None:
+        """Take the next frame if it was opened ahead, and continues the events of its writer."""
+        ahead = self._ahead
+        frames = self._frames
+        first = ahead.first
+        if self._lasting and (first is None or not frames.is_next(first)):
+            first = ahead.open(frames.upcoming())
+        if first is None or (events := ahead.next_events(join=join)) is None:
             return None
-        first = run.frames[0]
-        last = run.frames[-1]
-        batch = run.with_times(self._add(last.entry, last.route, run.opened, run.description))
-        self.missing.reach(first.route, first.entry.seq)
-        self._frames.pass_over(len(run.frames))
+        entry, route, _, _ = events.frames[-1]
+        header = events.opened.header
+        if events.group and not self._groups.is_current(route.addr, header.sender_tag, events.group, entry):
+            return None
+        batch = events.with_times(self._add(entry, route, events.opened, events.description))
+        self.missing.reach(route, first.entry.seq)
+        frames.pass_over(events.frames, header.n_events)
+        ahead.pass_over(len(events.frames))
         return batch and self.missing.recover(batch)
+
+    async def _take_next(self, frame: StoredFrame) -> Batch | None:
+        opened = self._ahead.content_of(frame)
+        try:
+            batch = await self._take(frame, opened)
+        except FrameRejected:
+            self._ahead.pass_entry(frame.entry)
+            raise
+        if opened is not None:
+            self._ahead.pass_over(1)
+        return batch
 
     async def _check_end(self) -> None:
         """Count the events that expired after the last entry while the reader was lagging."""
+        if not self._lasting or not self.entries.is_idle or self.entries.is_bypassed:
+            return
         if self.deduplicator.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
             for route in self._singles:
                 await self._query(route, CAUGHT_UP_ASK_S)
@@ -376,8 +407,8 @@ class BrokerBatches:
                 if route is not None and route.address not in self.deduplicator.offset.first_keys:
                     self._opener.want_key(route)
 
-    async def _take(self, frame: StoredFrame) -> Batch | None:
-        self._runs.forget()
+    async def _take(self, frame: StoredFrame, opened: Opened | None = None) -> Batch | None:
+        """Work on a frame, which may have been opened ahead."""
         route = frame.route
         order = self._order if frame.crossing is None else None
         if order is not None and order.has_taken(frame):
@@ -398,9 +429,10 @@ class BrokerBatches:
         if frame.crossing is not None:
             self._opener.require(action, route)
             return await self._take_original(frame, frame.crossing)
-        opened = await self._opener.open(
-            frame, action, self.deduplicator, may_skip=self._may_skip(route), payloads=self.reads_payloads
-        )
+        if opened is None or is_from_voter(opened.header):
+            opened = await self._opener.open(
+                frame, action, self.deduplicator, may_skip=self._may_skip(route), payloads=self.reads_payloads
+            )
         if opened is None:
             return None
         if order is not None and ends_wait:
@@ -409,9 +441,9 @@ class BrokerBatches:
             return None
         if route.addr.site is not None and not is_from_voter(opened.header):
             return self._take_mirrored(frame, opened, order)
-        return await self._take_opened(frame, opened)
+        return await self._take_opened(frame, action, opened)
 
-    async def _take_opened(self, frame: StoredFrame, opened: Opened) -> Batch | None:
+    async def _take_opened(self, frame: StoredFrame, action: Action, opened: Opened) -> Batch | None:
         route = frame.route
         await self._query_if_missing(route, opened)
         description = await self._opener.schemas.describe(route, opened.header.schema_id)
@@ -420,11 +452,11 @@ class BrokerBatches:
             return None
         group = group_in(whole.meta)
         if group and not self._groups.is_current(route.addr, whole.header.sender_tag, group, frame.entry):
-            # The result is another object, so no run begins here, whose frames would not be checked.
+            # The result is another object, so that the next frames are checked, too.
             whole = await self._groups.check(route.addr, whole, group, frame.entry)
         batch = self._add(frame.entry, route, whole, description)
-        if batch is not None and whole is opened and self._may_begin_run(batch):
-            self._runs.record(frame, opened, batch)
+        if batch is not None and whole is opened and self._lasting and batch.schema_id not in _WITHOUT_EVENTS:
+            self._ahead.record(frame, action, opened, batch)
         return self._explained(batch)
 
     def _take_mirrored(self, frame: StoredFrame, opened: Opened, order: HomeOrder | None) -> Batch | None:
@@ -442,11 +474,6 @@ class BrokerBatches:
         # The link cannot know which entries have survived, or what a reader has read before the loss.
         has_earlier_events = any(source.startswith(frame.route.addr.tag) for source in offset.sources)
         return None if has_earlier_events else report_of_loss(offset, frame, end, MIRROR_LOSSES)
-
-    def _may_begin_run(self, batch: Batch) -> bool:
-        seen = self.deduplicator.offset.sources.get(batch.source)
-        is_newest = seen is not None and seen.last == batch.last_seq and not batch.may_repeat
-        return is_newest and self._lasting and batch.schema_id not in _WITHOUT_EVENTS
 
     async def _take_original(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:
         """Process an original frame. Rejecting it does not affect the other frames of its entry."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -34,7 +33,7 @@ from meshfold_security import Header, Identity, Opened
 from meshfold_security.chunks import Reassembler
 from meshfold_security.epochs import unpack_vector
 from meshfold_security.frame import Flags
-from meshfold_security.linked_frames import LinkedFrame
+from meshfold_security.linked_frames import WriterKeys
 from meshfold_security.outbox_keys import OutboxKeys
 
 __all__ = ("StoredFrameOpener",)
@@ -222,24 +221,19 @@ class StoredFrameOpener:
             await asyncio.sleep(KEY_POLL_S)
         return self._trust.secrecy.of_stored(route, header)
 
-    def open_run(
-        self, previous: StoredFrame, sender: Identity, frames: Sequence[StoredFrame]
-    ) -> list[LinkedFrame]:
-        """Open the frames that continue one whose payload was just opened.
+    @property
+    def revision(self) -> tuple[int, int]:
+        """A value that changes with the policy and with the keys of this node."""
+        return self._trust.book.policy.epoch, self._sealing.keyring.revision
 
-        There are none if a permission has ended since then.
+    def accepts_all(self, route: Route[Any], action: Action, header: Header) -> bool:
+        """Return whether this node may read a route, and the sender of a frame may still write it."""
+        is_entitled = self._writers.is_entitled(route.addr, header.sender_tag, header.incarnation)
+        return is_entitled and self._trust.allows(action, route)
 
-        :raises FrameRejected, KeyMissing: the same as for `Opener.open_linked`
-        """
-        route = previous.route
-        incarnation = Header.parse(previous.data).incarnation
-        if self.action_for(route) is Action.META_READ or not self._writers.is_entitled(
-            route.addr, sender.tag, incarnation
-        ):
-            return []
-        return self._sealing.opener.open_linked(
-            route.addr, previous.data, [frame.data for frame in frames], sender
-        )
+    def keys_of_writer(self, route: Route[Any], opened: Opened) -> WriterKeys:
+        """See `Opener.keys_of_writer`."""
+        return self._sealing.opener.keys_of_writer(route.addr, opened)
 
     def _pass(
         self, route: Route[Any], header: Header, deduplicator: Deduplicator, why: _NoKey, may_skip: bool

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold_core.errors import FrameRejected
@@ -17,7 +16,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.durable.client.entry_reader import EntryReader, Lag
 from meshfold_mesh.durable.client.stream_message import StreamMessage
-from meshfold_mesh.durable.entry import events_in, is_progress, unpack
+from meshfold_mesh.durable.entry import events_in, unpack
 from meshfold_mesh.durable.reading.deduplicator import Deduplicator
 from meshfold_mesh.durable.reading.home_position import HomeEntry
 from meshfold_security import Header
@@ -29,6 +28,7 @@ T = TypeVar("T")
 
 #: Frames and bytes after which other tasks get a turn.
 TURN_FRAMES: Final = 16
+TURN_OPENED_FRAMES: Final = 64
 TURN_BYTES: Final = 256 * 1024
 #: The rejections of a writer that has been replaced by another. Its events do not belong to the route.
 _EXCLUDED_WRITER: Final = ("fence", "incarnation")
@@ -110,6 +110,16 @@ class StoredFrames:
         """Whether `poll` has something to work on without waiting."""
         return bool(self._frames) or self.entries.is_ready
 
+    @property
+    def needs_pause(self) -> bool:
+        """Whether other tasks should get a turn."""
+        return self._work >= TURN_BYTES
+
+    async def pause(self) -> None:
+        """Give other tasks a turn."""
+        self._work = 0
+        await asyncio.sleep(0)
+
     async def poll(self, take: Callable[[StoredFrame], Awaitable[T]], *, wait: bool = True) -> T | None:
         """Call a function with the next frame, and return its result.
 
@@ -120,9 +130,8 @@ class StoredFrames:
 
         :param wait: False takes only what has arrived
         """
-        if self._work >= TURN_BYTES:
-            self._work = 0
-            await asyncio.sleep(0)
+        if self.needs_pause:
+            await self.pause()
         self._work += TURN_BYTES // TURN_FRAMES
         if not (wait or self.is_ready):
             return None
@@ -151,33 +160,35 @@ class StoredFrames:
                 header = Header.parse(frame.data)
             self._deduplicator.on_rejected(frame.route, frame.entry.seq, header)
 
-    def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
-        """Return the next frames that have arrived, as long as they have events of the last one's route."""
-        following = self._frames[0].entry if self._frames else next(self.entries.upcoming(), None)
-        if following is None or following.subject != last.entry.subject:
-            return []
-        frames: list[StoredFrame] = []
-        for frame in chain(self._frames, self._upcoming(last)):
-            bytes_max -= len(frame.data)
-            if len(frames) == frames_max or bytes_max < 0 or is_progress(frame.data):
-                break
-            frames.append(frame)
-        return frames
-
-    def _upcoming(self, last: StoredFrame) -> Iterator[StoredFrame]:
+    def upcoming(self) -> Iterator[tuple[StreamMessage, bytes]]:
+        """Yield the next frames that have arrived, each with its entry."""
+        for frame in self._frames:
+            if frame.crossing is not None:
+                return
+            yield frame.entry, frame.data
         with contextlib.suppress(FrameRejected):
             for entry in self.entries.upcoming():
-                if entry.subject != last.entry.subject or entry.is_refilled != last.entry.is_refilled:
-                    return
                 for data in unpack(entry.data):
-                    yield StoredFrame(entry, last.route, data)
+                    yield entry, data
 
-    def pass_over(self, frames: int) -> None:
-        """Record that this many of the frames from `look_ahead` were read."""
-        self._work = TURN_BYTES
-        for _ in range(frames):
+    def is_next(self, frame: StoredFrame) -> bool:
+        """Return whether a frame of `upcoming` is the next one."""
+        if self._frames:
+            return self._frames[0].entry is frame.entry and self._frames[0].data == frame.data
+        return self.entries.first is frame.entry and frame.entry.data.startswith(frame.data, 4)
+
+    def pass_over(self, frames: Sequence[StoredFrame], events: int) -> None:
+        """Record that the first frames of `upcoming` were read, which have this many events."""
+        self._work += len(frames) * TURN_BYTES // TURN_OPENED_FRAMES
+        for frame in frames:
             if not self._frames:
-                self._unpack(self.entries.take())
+                entry = self.entries.take()
+                if len(frames) == 1 and len(entry.data) == 4 + len(frame.data):
+                    self._events = events
+                    self._was_read(frame)
+                    self._deduplicator.finish(entry)
+                    return
+                self._unpack(entry)
             self._finish_frame()
 
     def _finish_frame(self) -> None:

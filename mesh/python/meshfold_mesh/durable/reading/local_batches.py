@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -24,9 +24,9 @@ from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, unpack
 from meshfold_mesh.durable.offset import EARLIER_RUNS, TIMES
 from meshfold_mesh.durable.reading.broker_batches import BrokerBatches
-from meshfold_mesh.durable.reading.coalescer import AHEAD_NS, FrameCoalescer
 from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.frames import StoredFrame
+from meshfold_mesh.durable.reading.read_ahead import AHEAD_NS, JOINED_MAX, NextEvents, ReadAhead
 from meshfold_mesh.durable.reading.row_reader import RowReader
 from meshfold_security import Header, Opened
 from meshfold_security.epochs import pack_vector
@@ -54,6 +54,15 @@ def _frame(reader: RowReader, row: Row, data: bytes) -> StoredFrame:
     now_ns = reader.rows.now_ms() * 10**6
     stored_ns = now_ns if row.at_ms * 10**6 > now_ns + AHEAD_NS else row.at_ms * 10**6
     return StoredFrame(StreamMessage(0, stored_ns, "", b"", {}, 0), reader.route, data)
+
+
+def _upcoming(reader: RowReader) -> Iterator[tuple[StreamMessage, bytes]]:
+    """Yield the frames of the next rows, as long as each has one with events."""
+    for row in islice(reader.queue, JOINED_MAX):
+        is_single = int.from_bytes(row.frames[:4]) + 4 == len(row.frames)
+        if row.number > reader.rows.written or not is_single or is_report(row):
+            return
+        yield _frame(reader, row, b"").entry, row.frames[4:]
 
 
 class LocalBatches:
@@ -96,7 +105,7 @@ class LocalBatches:
             for source, seen in self._offset.sources.items()
             if seen.unfinished
         ]
-        self._runs = FrameCoalescer(opener, self)
+        self._ahead = ReadAhead(opener, broker.deduplicator.offset)
         #: the reader of the last row
         self._last: RowReader | None = None
         outboxes.watchers[woken.set] = None
@@ -278,12 +287,13 @@ class LocalBatches:
         route = reader.route
         action = self._broker.action_for(route)
         self._opener.require(action, route)
-        if join and reader is self._last and (run := self._runs.next()) is not None:
-            batch = run.with_times(self._add(run.frames, run.opened, run.description))
-            for _ in run.frames:
+        if join and reader is self._last and (events := self._next_events(reader)) is not None:
+            batch = events.with_times(self._add(events.frames, events.opened, events.description))
+            self._ahead.pass_over(len(events.frames))
+            for _ in events.frames:
                 reader.advance()
             return batch
-        self._runs.forget()
+        self._ahead.forget()
         self._last = reader
         row = reader.queue[0]
         try:
@@ -339,8 +349,8 @@ class LocalBatches:
             self._offset.first_keys.setdefault(route.address, header.key_epochs)
         frame = _frame(reader, row, frames[-1])
         batch = self._add([frame], opened, description)
-        if batch is not None and len(frames) == 1 and not batch.late:
-            self._runs.record(frame, opened, batch)
+        if batch is not None and len(frames) == 1 and not batch.late and header.key_epochs != _DRAFT:
+            self._ahead.record(frame, action, opened, batch)
         return True, batch
 
     def _take_report(self, reader: RowReader, row: Row, action: Action) -> tuple[bool, Batch | None]:
@@ -391,18 +401,11 @@ class LocalBatches:
             broker.expect_copies(frames)
         return broker.missing.count_own(batch)
 
-    def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
-        """Return the frames of the next rows of the last reader, as long as each has one."""
-        reader = self._last
-        assert reader is not None
-        frames: list[StoredFrame] = []
-        for row in islice(reader.queue, frames_max):
-            bytes_max -= len(row.frames)
-            is_single = int.from_bytes(row.frames[:4]) + 4 == len(row.frames)
-            if bytes_max < 0 or row.number > reader.rows.written or not is_single or is_report(row):
-                break
-            frames.append(_frame(reader, row, row.frames[4:]))
-        return frames
+    def _next_events(self, reader: RowReader) -> NextEvents | None:
+        first = self._ahead.first
+        if first is None or not reader.queue[0].frames.startswith(first.data, 4):
+            first = self._ahead.open(_upcoming(reader)) if len(reader.queue) > 1 else None
+        return None if first is None else self._ahead.next_events(join=True)
 
     def close(self) -> None:
         """Stop listening. Idempotent."""

@@ -213,6 +213,8 @@ class MergedBatches:
         self._turns += 1
         if not self._turns % TURN_FRAMES:
             await asyncio.sleep(0)
+        elif (batch := self.take(join=join)) is not None:
+            return batch
         was_caught_up = self.caught_up
         for may_wait in (True, False):
             self._woken.clear()
@@ -230,6 +232,12 @@ class MergedBatches:
                 break
             await wait_for_event(self._woken, pause_s)
         return None
+
+    def take(self, *, join: bool) -> Batch | None:
+        """See `LogReader.take`. With outboxes, only `poll` knows whose turn it is."""
+        if self._may_write or self._own.has_outboxes or self._waiting.is_set() or self._has_waited:
+            return None
+        return self._broker.take(join=join)
 
     def _backlog_s(self, written_ms: int) -> float:
         """Return how long a row still waits for older events of other nodes."""
@@ -392,6 +400,13 @@ class LogReader:
             to the next
         """
         return await self._batches.poll(join=join)
+
+    def take(self, *, join: bool = False) -> Batch | None:
+        """Return the result of `poll` if that needs no waiting, because it continues the events of a writer.
+
+        Otherwise return None, and change nothing. It never gives other tasks a turn.
+        """
+        return self._batches.take(join=join)
 
     def __aiter__(self) -> Self:
         return self
