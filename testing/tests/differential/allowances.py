@@ -160,7 +160,7 @@ def follows_store(stages: Sequence[Stage]) -> bool:
 def never_announced(plan: Plan) -> Iterator[Span]:
     """Yield the readings that were lost before their origin had stored anything, or anything of their key."""
     if plan.loss in ("retire", "replace", "restore"):
-        yield from (gap for gap in gaps(plan) if gap.since_s == -inf)
+        yield from (gap for gap in gaps(plan) if gap.since_s == -inf or _is_restored_unseen(plan))
     # Without a device, only a stored reading says that a key belongs to a writer. That matters only if
     # another writer, or the other input of a join, gives the key a result.
     if plan.layout == "shared keys" or (plan.layout != "fleet" and len(plan.timed_sides) > 1):
@@ -171,6 +171,14 @@ def never_announced(plan: Plan) -> Iterator[Span]:
                 stored.add((own.side, own.key))
             elif (own.side, own.key) not in stored:
                 yield Span(VICTIM, own.event_s, own.event_s)
+
+
+def _is_restored_unseen(plan: Plan) -> bool:
+    """Return whether a device was offline from its image until its restore, so that no trace is left."""
+    faults = (step for step in plan.frame if isinstance(step, Fault) and step.what in ("image", "restore"))
+    times_s = [fault.at_s for fault in faults]
+    begin_s, end_s = _outage(plan, VICTIM)
+    return bool(times_s) and begin_s <= min(times_s) and max(times_s) <= end_s
 
 
 def _lost(plan: Plan) -> list[Reading]:

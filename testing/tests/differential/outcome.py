@@ -158,6 +158,9 @@ class Outcome:
         # No site starts a rewind at another.
         is_rewound = name in self.rewound if name == COPY else bool(self.plan.rewinds) and name != REPLAY
         taints -= {_PARTIAL, _EARLY, *[_RECOMPUTED] * is_rewound}
+        if name.startswith("live") and any(allowances.refilled(self.plan)):
+            # Each node that has run a task refills its own part of the outputs.
+            taints.discard("ORDER_POSSIBLY_OUT_OF_ORDER")
         for what, rows in self._wrong_rows(name).items():
             if rows:
                 first = sorted(rows, key=lambda row: row.time)[:_ROWS_SHOWN]
