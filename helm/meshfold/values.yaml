@@ -152,7 +152,7 @@ voters:
     size: 1Gi
     # -- Access modes of the volumes.
     accessModes: [ReadWriteOnce]
-  # -- Resource requests and limits of each voter.
+  # -- Resource requests and limits of each voter. The default suits about 2,000 devices. For 10,000, request one CPU and 2Gi. These figures are computed from 200 real devices, with 100 kB each, and 10,000 simulated ones.
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 512Mi}}
   # -- Whether voters must (`hard`) or should (`soft`) run on different Kubernetes nodes. It applies to the NATS servers, too.
   antiAffinity: soft

@@ -140,12 +140,11 @@ def measure_workers(*, quick: bool) -> list[Comparison]:
     ]
 
 
-def measure_saturation(*, quick: bool) -> list[Comparison]:
-    """Measure the worker and the voter while each catches up with ten seconds of that fleet."""
-    case = _fleet(quick=quick)
+def _catch_up(case: Case, start: _Start) -> tuple[float, float]:
+    """Return the µs for each event of the worker, and of the voter if there is one."""
     step = case.window_events
     with Bench() as bench:
-        producer, checker = _started(bench, case, with_meshfold.start)
+        producer, checker = _started(bench, case, start)
 
         def send(first: int, end: int) -> None:
             producer.call("prepare", first, end)
@@ -157,15 +156,24 @@ def measure_saturation(*, quick: bool) -> list[Comparison]:
             with bench.paused("worker-0"):
                 send(step + case.machines, 2 * step + case.machines)
             checker.call("reach", 2 * step)
+        worker_us = worker.processor_s["worker-0"] / step * 1e6
+        if "hub" not in worker.processor_s:
+            return worker_us, 0.0
         with bench.measuring("a voter catches up") as voter:
             with bench.paused("hub"):
                 send(2 * step + case.machines, 3 * step + case.machines)
             checker.call("counted", case, 3 * step + case.machines)
+    return worker_us, voter.processor_s["hub"] / step * 1e6
+
+
+def measure_saturation(*, quick: bool) -> list[Comparison]:
+    """Measure the worker and the voter while each catches up with ten seconds of that fleet."""
+    case = _fleet(quick=quick)
+    worker_us, voter_us = _catch_up(case, with_meshfold.start)
+    their_us = _catch_up(case, with_quix.start)[0] if with_quix.is_installed() else 0.0
     return [
-        Comparison(
-            "200 devices: the worker at saturation", "µs", worker.processor_s["worker-0"] / step * 1e6
-        ),
-        Comparison("200 devices: the voter at saturation", "µs", voter.processor_s["hub"] / step * 1e6),
+        Comparison("200 devices: the worker at saturation", "µs", worker_us, PEER, their_us),
+        Comparison("200 devices: the voter at saturation", "µs", voter_us),
     ]
 
 
