@@ -52,6 +52,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "http-api": http_api.measure,
     "startup": startup.measure,
     "large-state": large_state.measure,
+    "large-state-turns": large_state.measure_turns,
     "catch-up": catch_up.measure,
     "history": history.measure,
     "nexmark": nexmark.measure,

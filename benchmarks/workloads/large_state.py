@@ -25,7 +25,7 @@ import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Usage, on_the_beat, until
 from meshfold.core import sum_, value
 
-__all__ = ("measure",)
+__all__ = ("measure", "measure_turns")
 
 USE: Final = mf.route("meters/power/use", int, retention="1d")
 TOTALS: Final = mf.route("work/power/totals", int, retention="1d")
@@ -34,6 +34,8 @@ BATCH: Final = 10
 LEASE_S: Final = 2
 COMMIT_S: Final = 0.02
 FILL_BATCH: Final = 50_000
+STATE_BYTES: Final = 256 << 20
+TICK_S: Final = 0.005
 
 
 def _meter(number: int) -> str:
@@ -72,11 +74,27 @@ class Worker(Member):
     """Runs the pipeline, or stands by."""
 
     async def declare(self) -> None:
-        @self.node.pipeline("totals", failover=True, lease=f"{LEASE_S}s", state_bytes=60 << 20)
+        @self.node.pipeline("totals", failover=True, lease=f"{LEASE_S}s", state_bytes=STATE_BYTES)
         def totals(graph: mf.Graph) -> None:
             graph.pipe(USE).scan(sum_()).filter(value > 0).into(TOTALS)
 
         await totals.ready(WAIT_S)
+
+    def watch_turns(self) -> None:
+        """Measure how late a timer of the node's event loop fires. That includes waiting for a processor."""
+        loop = asyncio.get_running_loop()
+        self._longest_s = 0.0
+
+        def tick(due_s: float) -> None:
+            self._longest_s = max(self._longest_s, loop.time() - due_s)
+            loop.call_later(TICK_S, tick, loop.time() + TICK_S)
+
+        tick(loop.time())
+
+    def longest_turn_s(self) -> float:
+        """Return the longest delay since the last call."""
+        longest_s, self._longest_s = self._longest_s, 0.0
+        return longest_s
 
 
 class Changelog:
@@ -156,6 +174,38 @@ def _ours(keys: int, seconds: float) -> tuple[Usage, float, float]:
         with bench.measuring(f"takeover-{keys}") as takeover:
             meters.call("run", keys, 1 / HERTZ)
     return usage, delay_s, takeover.seconds
+
+
+def measure_turns(*, quick: bool) -> list[Comparison]:
+    """Measure the longest turn of the event loop of a worker and its standby, with two million keys."""
+    keys, seconds = (2000, 0.2) if quick else (2_000_000, 20.0)
+    turns_s: dict[str, float] = {}
+    with Bench() as bench:
+        meters = bench.member("meters", Meters)
+        names = ("worker", "standby", "replacement")
+        worker, standby, replacement = (bench.member(name, Worker, works=True) for name in names)
+        meters.call("fill", keys)
+        for role in (worker, standby):
+            role.call("watch_turns")
+            role.call("declare")
+        meters.call("run", keys, 1 / HERTZ)
+        turns_s["while the state grows"] = max(role.call("longest_turn_s") for role in (worker, standby))
+        meters.call("run", keys, seconds)
+        turns_s["at 1,000 events a second"] = max(role.call("longest_turn_s") for role in (worker, standby))
+        memory_bytes = bench.resident_bytes("worker")
+        bench.kill("worker", worker)
+        # After a few seconds, a new leader rewrites the whole state.
+        meters.call("run", keys, seconds)
+        turns_s["in a takeover by the standby"] = standby.call("longest_turn_s")
+        bench.kill("standby", standby)
+        replacement.call("watch_turns")
+        replacement.call("declare")
+        meters.call("run", keys, seconds)
+        turns_s["in a takeover by a new node"] = replacement.call("longest_turn_s")
+    return [
+        *(Comparison(f"{keys:,} keys: longest turn {when}", "ms", 1e3 * s) for when, s in turns_s.items()),
+        Comparison(f"{keys:,} keys: memory of the worker", "MB", memory_bytes / 1e6),
+    ]
 
 
 def measure(*, quick: bool) -> list[Comparison]:

@@ -92,6 +92,31 @@ async def test_what_a_restored_backup_or_table_lacks_is_written_again(peer: Tabl
         await write_up_to(4)
 
 
+async def test_a_large_offset_is_appended_to_and_never_mixed_with_that_of_another_node(peer: Table) -> None:
+    async def stored() -> object:
+        async with opened(peer.connector()(), RESULTS) as offset:
+            return offset
+
+    async def sizes() -> list[int]:
+        rows = await peer.query("SELECT length(sink_offset) FROM meshfold_offsets WHERE route LIKE '% %'")
+        return sorted(size for (size,) in rows)
+
+    await peer.start()
+    first, second = (peer.connector()() for _ in range(2))
+    async with opened(first, RESULTS), opened(second, RESULTS):
+        offset = b"a" * 50_000
+        for more in (b"", b"b" * 10, b"c" * 20):
+            await first.write(events_of(RESULTS, 1.0), offset := offset + more)
+        assert (await stored(), await sizes()) == (offset, [10, 20, 50_000])
+        await second.write(events_of(RESULTS, 2.0), other := b"z" * 40_000)
+        with pytest.raises(ConnectionResetError, match="another node"):
+            await first.write(events_of(RESULTS, 3.0), offset + b"d")
+        assert (await stored(), await sizes()) == (other, [40_000])
+        assert 3.0 not in await peer.received()
+        await second.write(events_of(RESULTS, 4.0), b"small")
+        assert await stored() == b"small"
+
+
 async def test_a_result_has_one_row_and_no_older_update_replaces_it(peer: Table) -> None:
     async def rows() -> list[tuple[object, ...]]:
         return await peer.query("SELECT value, provisional FROM numbers ORDER BY value")

@@ -184,6 +184,10 @@ pub struct Node {
     pub failed: u64,
     /// Number of results.
     pub emitted: u64,
+    /// The bytes of its last saved layers that are outside of tables.
+    pub(crate) own_bytes: usize,
+    /// The size of its whole state when that was last settled.
+    pub saved_bytes: usize,
     /// Items lost inside the node, by reason.
     pub dropped: [u64; DROP_REASONS.len()],
     /// The event that entered the node last. Reports of failures name it.
@@ -293,6 +297,8 @@ impl Node {
             exclusive: spec.exclusive,
             failed: 0,
             emitted: 0,
+            own_bytes: 0,
+            saved_bytes: 0,
             dropped: [0; DROP_REASONS.len()],
             entered: EventId::default(),
             rank: 0,

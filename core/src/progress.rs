@@ -39,7 +39,7 @@ pub fn is_ahead(time: i64, origin: &Origin, stored: i64) -> bool {
 pub const MERGED_ROOT: Tag = [u8::MAX; 8];
 
 /// News of one origin, or of all origins of a writer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The origin.
     pub origin: OriginId,

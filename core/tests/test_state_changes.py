@@ -13,6 +13,7 @@ import pytest
 from meshfold.core import Graph, KeyState, ManualClock, Pipeline, Schema, count, key, mean, route, sum_
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.graph_state import capture_state
+from meshfold_core.operators.layers import Rewrite, as_layer, layers_in
 from meshfold_core.operators.state_changes import Increment, StateChanges
 
 LEFT = route("plant", "in", "left", schema=Schema.int())
@@ -48,7 +49,10 @@ class Run:
 
     def __init__(self, pipeline: str) -> None:
         self.pipeline = pipeline
-        self.saved: dict[str, bytes] = {}
+        self.saved: dict[str, list[bytes]] = {}
+        #: how many layers the present round replaces; None between two rounds
+        self.replaced: int | None = None
+        self.finished_rounds = self.size_bytes = 0
         self.results: list[tuple[str | None, str]] = []
         self.restart()
 
@@ -60,18 +64,31 @@ class Run:
         for name, state in self.saved.items():
             assert self.changes.restore(name, state)
 
-    def commit(self) -> int:
-        """Return the bytes that were written."""
+    def commit(self, budget_bytes: int | None = None) -> int:
+        """Return the bytes that were written.
+
+        :param budget_bytes: if given, it continues or begins a round
+        """
+        layers = self.saved.setdefault("operator", [])
+        rewrite = Rewrite()
+        if budget_bytes is not None:
+            rewrite = Rewrite("begins" if self.replaced is None else "continues", budget_bytes)
+            self.replaced = len(layers) if self.replaced is None else self.replaced
         written = 0
-        for name, state in self.changes.capture(whole=False).items():
+        for name, state in self.changes.capture(rewrite).items():
             data = state.data if isinstance(state, Increment) else state
-            self.saved[name] = self.saved[name] + data if isinstance(state, Increment) else data
+            self.saved[name] = [*self.saved[name], data] if isinstance(state, Increment) else [data]
+            self.size_bytes = (state.size_bytes or 0) if isinstance(state, Increment) else len(data)
             written += len(data)
+        if rewrite.ends:
+            del self.saved["operator"][: self.replaced]
+            self.replaced = None
+            self.finished_rounds += 1
         return written
 
 
 @pytest.mark.parametrize("pipeline", PIPELINES)
-def test_a_graph_that_restarts_from_increments_gives_the_same_results(pipeline: str) -> None:
+def test_a_graph_that_restarts_from_its_last_rounds_gives_the_same_results(pipeline: str) -> None:
     dice = random.Random(1)
     steady = Run(pipeline)
     restarted = Run(pipeline)
@@ -82,13 +99,15 @@ def test_a_graph_that_restarts_from_increments_gives_the_same_results(pipeline: 
         for run in (steady, restarted):
             run.graph.publish(target, value, key=name, time=step * 40 * SECOND)
         if dice.random() < 0.4:
-            restarted.commit()
+            restarted.commit(dice.choice([None, 0, 20, 150, 400]))
             # A window waits for the earlier run of its producer, so it is only saved.
             if dice.random() < 0.3 and pipeline not in ("time window", "session", "interval"):
                 restarted.restart()
     assert restarted.results == steady.results != []
     restarted.commit()
     whole = capture_state(restarted.graph)
+    assert restarted.finished_rounds > 2
+    assert -600 < restarted.size_bytes - len(whole["operator"]) <= len(whole["operator"]) // 10
     restarted.restart()
     assert len(capture_state(restarted.graph)["operator"]) == len(whole["operator"])
 
@@ -106,6 +125,34 @@ def test_one_event_adds_few_bytes_to_a_large_state_also_after_a_restart(pipeline
         run.commit()
         assert run.commit() == 0
         run.restart()
+
+
+@pytest.mark.parametrize("pipeline", [name for name in PIPELINES if name not in ("evicting", "dedupe")])
+def test_a_round_rewrites_a_large_state_within_its_budgets_also_across_restarts(pipeline: str) -> None:
+    run = Run(pipeline)
+    keys = [f"key {number}" for number in range(1000)]
+    for target in (RIGHT, LEFT):
+        run.graph.publish_many(target, [1] * len(keys), keys=keys, times=[SECOND] * len(keys))
+    size_bytes = run.commit()
+    budget_bytes = size_bytes // 10
+    for _ in range(12):
+        assert run.commit(budget_bytes) < budget_bytes + 2000
+        run.restart()
+        if run.finished_rounds:
+            break
+    assert run.finished_rounds
+    assert sum(map(len, run.saved["operator"])) < size_bytes + 12 * 1000
+    assert len(capture_state(run.graph)["operator"]) == pytest.approx(size_bytes, abs=10)
+
+
+@pytest.mark.parametrize("size", [1, 3, 4, 5, 9, 100])
+def test_layers_are_found_in_pieces_of_any_size(size: int) -> None:
+    layers = [b"", b"abc", bytes(range(20)), b"", b"z"]
+    data = b"".join(map(as_layer, layers))
+    pieces = [data[at : at + size] for at in range(0, len(data), size)]
+    assert [bytes(layer) for layer in layers_in(*pieces)] == layers
+    with pytest.raises(ValueError, match="within a layer"):
+        layers_in(*pieces, b"\0")
 
 
 def test_a_state_that_the_program_has_replaced_is_saved_anew() -> None:

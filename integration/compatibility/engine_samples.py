@@ -240,8 +240,8 @@ def operator_sample(plan: Plan, step: int) -> Sample:
     )
 
 
-def increments_sample(pipeline: str) -> Sample:
-    def run(saved: dict[str, bytes], steps: range) -> test_state_changes.Run:
+def increments_sample(pipeline: str, budget_bytes: int | None = None) -> Sample:
+    def run(saved: dict[str, list[bytes]], steps: range) -> test_state_changes.Run:
         with patch.object(test_state_changes, "Graph", partial(Graph, seed=1 + steps.start)):
             task = test_state_changes.Run(pipeline)
             task.saved = saved
@@ -249,12 +249,12 @@ def increments_sample(pipeline: str) -> Sample:
         for step in steps:
             target = test_state_changes.LEFT if step % 4 else test_state_changes.RIGHT
             task.graph.publish(target, step % 3, key=f"key {step % 9}", time=step * 40 * 10**9)
-            task.commit()
+            task.commit(budget_bytes)
         return task
 
     return Sample(
-        lambda: [run({}, range(40)).saved["operator"]],
-        lambda parts: run({"operator": parts[0]}, range(40, 60)).results,
+        lambda: [b"".join(run({}, range(40)).saved["operator"])],
+        lambda parts: run({"operator": parts[:1]}, range(40, 60)).results,
     )
 
 
@@ -267,7 +267,8 @@ def template_sample(name: str, parameters: dict[str, Any], script: str) -> Sampl
             for info in rig.graph.operators():
                 states = native.save_operator(rig.graph, info.id)
                 if saved:
-                    native.load_operator(rig.graph, info.id, saved[len(written) :][: len(states)], {})
+                    own = saved[len(written) :][: len(states)]
+                    native.load_operator(rig.graph, info.id, [[state] for state in own], {})
                 written.extend(states)
 
         with (
@@ -321,6 +322,7 @@ SAMPLES: dict[str, Sample] = {
         for step in STEPS
     },
     **{f"increments of {name}": increments_sample(name) for name in test_state_changes.PIPELINES},
+    **{f"rounds of {name}": increments_sample(name, 60) for name in test_state_changes.PIPELINES},
     **{
         f"template {name} {number}": template_sample(name, parameters, script)
         for name, cases in CASES.items()

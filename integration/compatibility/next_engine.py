@@ -35,7 +35,7 @@ _INSERTIONS = {
         ),
     },
     "core/src/operator/saved.rs": {
-        "return Ok(Vec::new());\n    }": f'if level.0 >= {LEVEL} {{ parts.push(b"next".to_vec()); }}',
+        "return Ok((Vec::new(), 0));\n    }": f'if level.0 >= {LEVEL} {{ parts.push(b"next".to_vec()); }}',
         "let (own, parts) = parts.split_first().ok_or_else(invalid)?;": (
             f'let parts = match parts {{ [old @ .., b"next"] => {{ {_report(NEW_STATE)} old }} old => old }};'
         ),

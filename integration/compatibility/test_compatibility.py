@@ -5,8 +5,9 @@ from __future__ import annotations
 import shutil
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+import msgspec
 import pytest
 
 import meshfold as mf
@@ -19,6 +20,7 @@ from integration.compatibility.saved_mesh import ARCHIVE, SavedMesh, extract, re
 from integration.compatibility.write import start_a_listener, write
 from meshfold.core.errors import UnsupportedFormat
 from meshfold.core.stores import EventLog, Keyspace
+from meshfold_mesh.connectors.peer_offset import PeerOffset
 from meshfold_ops.cli.app import command_tree
 from tools.formats import LEVEL_FILE, OBSOLETE_RECORDS, STOPPED_LEVEL, STOPPED_RECORDS
 
@@ -193,6 +195,11 @@ def contains(new: object, old: object) -> bool:
     return new == old
 
 
+def offset_in(stored: bytes) -> object:
+    """Return the offset that a sink reads from its peer, as plain data."""
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(PeerOffset.decode(stored).offset))
+
+
 def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
     bodies = load(release / BODIES, dict[str, list[bytes]])
     assert {kind.split()[0] for kind in bodies} == {"record", "raft"}
@@ -205,6 +212,11 @@ def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
             continue
         for body in group:
             old, new = understood(kind, body)
+            if kind.startswith("record consumer.changelog"):
+                # Snapshots and changes have become commits.
+                old, new = (cast("list[object]", fields)[1:] for fields in (old, new))
+            elif kind.startswith("record sink.offset"):
+                new = [offset_in(body), *cast("list[object]", new)[1:]]
             assert contains(new, old), f"{kind}: {old} is understood as {new}"
 
 

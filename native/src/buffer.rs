@@ -107,6 +107,21 @@ unsafe fn export(
     }
 }
 
+/// Return the bytes of a contiguous view of a `bytes` object, without a copy.
+#[allow(unsafe_code, reason = "the buffer protocol works with pointers")]
+pub(crate) fn content_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
+    if !(buffer.readonly() && buffer.is_c_contiguous()) {
+        return Err(PyValueError::new_err(
+            "a buffer is writable, or not contiguous",
+        ));
+    }
+    if buffer.len_bytes() == 0 {
+        return Ok(&[]);
+    }
+    // SAFETY: the memory is valid while the buffer is held, and nothing writes to it.
+    Ok(unsafe { std::slice::from_raw_parts(buffer.buf_ptr().cast(), buffer.len_bytes()) })
+}
+
 /// Copy contiguous buffers of bytes into one payload.
 #[allow(unsafe_code, reason = "so that each byte is written only once")]
 pub(crate) fn join(parts: &Bound<'_, PyAny>) -> PyResult<Payload> {

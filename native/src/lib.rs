@@ -179,11 +179,13 @@ mod meshfold_native {
         StageInfo,
     };
     #[pymodule_export]
-    use crate::saved_state::{load_operator, route_index, save_operator, settle_operator};
+    use crate::saved_state::{
+        load_operator, rewrite_operator, route_index, save_operator, settle_operator,
+    };
     #[pymodule_export]
     use crate::savepoint::{
-        begin_step, end_step, fail_step, has_busy_operator, has_results, isolate_tick,
-        step_progress, supervise, take_result,
+        begin_step, end_step, fail_step, has_busy_operator, has_paused_stage, has_results,
+        isolate_tick, step_progress, supervise, take_result,
     };
     #[pymodule_export]
     use crate::sealing::{EventFrame, RouteSeal, SectionKey, SigningKey, VerifyingKey};

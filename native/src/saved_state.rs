@@ -3,19 +3,23 @@
 use std::collections::BTreeMap;
 
 use meshfold_core::object::{Object, unsaved_during};
-use meshfold_core::operator::Extent;
+use meshfold_core::operator::{Extent, Rewrite};
 use meshfold_core::payload::Payload;
 use meshfold_core::translation::{Target, Translation};
+use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::PyBytes;
 
 use crate::actors::in_turn;
+use crate::buffer::content_of;
 use crate::errors::error;
 use crate::graph::GraphBase;
 use crate::route::RouteBase;
 use crate::values::prepare_saving;
+
+/// Other threads run while a larger state is encoded.
+const LARGE_BYTES: usize = 1 << 20;
 
 /// What has become of a saved route: the route, and the function that converts its payloads if they need that.
 type Successor<'py> = (Bound<'py, RouteBase>, Option<Bound<'py, PyAny>>);
@@ -32,10 +36,34 @@ pub(crate) fn save_operator<'py>(
     Ok(states.iter().map(|state| PyBytes::new(py, state)).collect())
 }
 
-/// Note that the state of an operator is saved. Its next layer of changes begins here.
+/// Add the next rows of a round to the next layer of an operator. Returns the rest of the budget, and whether the
+/// operator has finished the round.
 #[pyfunction]
-pub(crate) fn settle_operator(graph: &GraphBase, id: u32) {
-    graph.state().engine.settle_state(id);
+pub(crate) fn rewrite_operator(
+    graph: &GraphBase,
+    id: u32,
+    begins: bool,
+    budget: usize,
+) -> (usize, bool) {
+    let mut rewrite = Rewrite {
+        begins,
+        budget,
+        is_finished: true,
+    };
+    graph.state().engine.rewrite_state(id, &mut rewrite);
+    (rewrite.budget, rewrite.is_finished)
+}
+
+/// Note that the state of an operator is saved, and return its size. Its next layer of changes begins here. If it
+/// `is_whole`, that takes long, and other threads run meanwhile.
+#[pyfunction]
+pub(crate) fn settle_operator(graph: &GraphBase, py: Python<'_>, id: u32, is_whole: bool) -> usize {
+    let settle = || graph.state().engine.settle_state(id);
+    if is_whole {
+        py.detach(settle)
+    } else {
+        settle()
+    }
 }
 
 /// Return the error for the state of the operator with this name.
@@ -67,7 +95,14 @@ pub(crate) fn save(
     extent: Extent,
 ) -> PyResult<Vec<Vec<u8>>> {
     let attempt = || {
-        let (saved, unsaved) = unsaved_during(|| graph.state().engine.save(id, extent));
+        let encode = || unsaved_during(|| graph.state().engine.save(id, extent));
+        let is_large = extent == Extent::Whole
+            && (graph.state().engine.node(id)).is_some_and(|node| node.saved_bytes > LARGE_BYTES);
+        let (saved, unsaved) = if is_large {
+            py.detach(encode)
+        } else {
+            encode()
+        };
         prepare_all(py, name, &unsaved)?;
         let states = saved.map_err(|why| unsavable(py, name, &why.0))?;
         PyResult::Ok(unsaved.is_empty().then_some(states))
@@ -94,8 +129,8 @@ pub(crate) fn route_index(graph: &GraphBase, r: &Bound<'_, RouteBase>) -> PyResu
     graph.index(r.py(), r)
 }
 
-/// Restore the state of an operator from the result of `save_operator`. `routes` has the saved routes by their saved
-/// index. If a conversion raises, the state is unchanged.
+/// Restore the state of an operator from the layers of each stage, in pieces. `routes` has the saved routes by their
+/// saved index. If a conversion raises, the state is unchanged.
 #[pyfunction]
 #[allow(
     clippy::needless_pass_by_value,
@@ -105,10 +140,13 @@ pub(crate) fn load_operator(
     graph: &GraphBase,
     py: Python<'_>,
     id: u32,
-    states: Vec<PyBackedBytes>,
+    states: Vec<Vec<PyBuffer<u8>>>,
     routes: BTreeMap<u32, Successor<'_>>,
 ) -> PyResult<()> {
-    let states: Vec<&[u8]> = states.iter().map(|state| &state[..]).collect();
+    let states = states
+        .iter()
+        .map(|pieces| pieces.iter().map(content_of).collect());
+    let states: Vec<Vec<&[u8]>> = states.collect::<PyResult<_>>()?;
     let mut translation = Translation::default();
     for (saved, (route, convert)) in &routes {
         let target = Target {
@@ -139,7 +177,7 @@ fn load(
     graph: &GraphBase,
     py: Python<'_>,
     id: u32,
-    states: &[&[u8]],
+    states: &[Vec<&[u8]>],
     translation: &mut Translation,
 ) -> PyResult<()> {
     let now = graph.clock.now(py)?;

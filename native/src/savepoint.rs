@@ -78,9 +78,14 @@ impl GraphBase {
 
 /// Let a graph work only in steps. `changed` is called, in any thread, when an actor has done something outside of one.
 #[pyfunction]
-pub(crate) fn supervise(graph: &GraphBase, exempt: Vec<u32>, changed: Py<PyAny>) {
+pub(crate) fn supervise(
+    graph: &GraphBase,
+    exempt: Vec<u32>,
+    step_results: usize,
+    changed: Py<PyAny>,
+) {
     let mut state = graph.state();
-    state.engine.supervise(exempt);
+    state.engine.supervise(exempt, step_results);
     let before = state
         .callbacks
         .insert(SUPERVISOR, Arc::new(Callback::Wake(Some(changed))));
@@ -141,6 +146,12 @@ pub(crate) fn fail_step(graph: &GraphBase, id: u32, why: &str, event: Option<&Ev
 #[pyfunction]
 pub(crate) fn has_results(graph: &GraphBase) -> bool {
     graph.state().engine.has_results()
+}
+
+/// Return whether a stage has results that are due, and wait for the timers of the next step.
+#[pyfunction]
+pub(crate) fn has_paused_stage(graph: &GraphBase) -> bool {
+    graph.state().engine.is_paused()
 }
 
 /// Return whether an operator has work that it will do without further events.

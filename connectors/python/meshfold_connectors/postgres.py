@@ -16,6 +16,13 @@ import asyncpg
 import msgspec
 
 from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.postgres_offset import (
+    OFFSET_COLUMNS,
+    OFFSETS,
+    PIECE_CLAUSES,
+    OffsetWrite,
+    StoredOffset,
+)
 from meshfold_connectors.postgres_results import FLAG_COLUMN, StoredRow, changes, signed
 from meshfold_connectors.postgres_table import Table, column_type, quoted
 from meshfold_connectors.tls import Tls
@@ -28,16 +35,7 @@ from meshfold_core.schema.codec import finite
 
 __all__ = ("Postgres",)
 
-OFFSETS: Final = "meshfold_offsets"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_OFFSET_COLUMNS: Final = {
-    "into_table": "text",
-    "sink": "text",
-    "route": "text",
-    "sink_offset": "bytea",
-    "last_time": "timestamptz",
-    "last_id": "text",
-}
 #: The classes of errors that one row causes: its data, a constraint, a limit,
 #: or an exception that a trigger raises.
 _ROW_ERRORS: Final = ("22", "23", "54", "P0001")
@@ -142,7 +140,7 @@ class Postgres:
         self._result_columns = layout.free_name("result_id"), layout.free_name("provisional")
         self._partial_column = layout.free_name("state_partial")
         self._connection = await self._connect(setup)
-        await Table(self._offsets).migrate(self._connection, _OFFSET_COLUMNS, "into_table, sink, route")
+        await Table(self._offsets).migrate(self._connection, OFFSET_COLUMNS, "into_table, sink, route")
         existing = await self._definition.column_names(self._connection)
         taken = await self._definition.names_without_times(self._connection)
         self._bound_columns = {
@@ -156,14 +154,12 @@ class Postgres:
         await self._use_columns(columns, with_results=existing.issuperset(self._result_columns))
         if error := await self._trial_insert("[]"):
             raise self._table_error(error)
-        stored = await self._connection.fetchrow(
-            f"SELECT sink_offset, last_time, last_id FROM {self._offsets} WHERE (into_table, sink,"
-            " route) = ($1, $2, $3)",
-            *self._owner,
-        )
-        self._last_row = None if stored is None else (stored["last_time"], stored["last_id"])
-        if stored is not None and await self._has_last_row():
-            return bytes(stored["sink_offset"])
+        self._offset = StoredOffset()
+        if (stored := await StoredOffset.read(self._connection, self._offsets, self._owner)) is not None:
+            offset, row = stored
+            self._last_row = row["last_time"], row["last_id"]
+            if await self._has_last_row():
+                return offset
         self._last_row = None
         return b""
 
@@ -174,6 +170,7 @@ class Postgres:
         self._columns = columns
         self._has_results = with_results
         self._insert = self._statement(columns)
+        self._insert_with_piece = self._statement(columns, *PIECE_CLAUSES)
 
     async def _migrate(self, columns: dict[str, str], rows: Sequence[dict[str, Any]] = ()) -> bool:
         """See `Table.migrate`. Its locks would block all readers until the end of an open transaction."""
@@ -299,7 +296,7 @@ class Postgres:
                 return True
         return False
 
-    def _statement(self, columns: dict[str, str]) -> str:
+    def _statement(self, columns: dict[str, str], condition: str = "", writes: str = "") -> str:
         """Return the insert as a single statement, and therefore a single transaction.
 
         The statement returns true if the last written row still exists. Otherwise it writes nothing.
@@ -307,14 +304,15 @@ class Postgres:
         names = ", ".join(map(quoted, columns))
         return f"""
             WITH intact AS (
-                SELECT $8::timestamptz IS NULL
-                    OR EXISTS (SELECT FROM {self._table} WHERE ({self._row_key}) = ($8, $9)) AS yes
+                SELECT ($8::timestamptz IS NULL
+                    OR EXISTS (SELECT FROM {self._table} WHERE ({self._row_key}) = ($8, $9)))
+                    {condition.format(offsets=self._offsets)} AS yes
             ), inserted AS (
                 INSERT INTO {self._table} ({names})
                 SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $7::json)
                 WHERE (SELECT yes FROM intact)
                 ON CONFLICT ({self._row_key}) DO NOTHING
-            )
+            ){writes.format(offsets=self._offsets)}
             INSERT INTO {self._offsets} SELECT $1, $2, $3, $4, $5, $6 WHERE (SELECT yes FROM intact)
             ON CONFLICT (into_table, sink, route) DO UPDATE SET sink_offset = $4, last_time = $5,
                 last_id = $6
@@ -336,13 +334,14 @@ class Postgres:
             await self._use_columns(columns, with_results=self._has_results)
         if self._bound_columns.values() - self._columns.keys() and any(map(has_window, events)):
             await self._use_bound_columns()
+        planned = self._offset.plan(offset)
         try:
             if has_results:
-                self._last_row = await self._write_results(last_updates(events), offset)
+                self._last_row = await self._write_results(last_updates(events), planned)
             else:
                 # A savepoint lets an open transaction outlast a rejected row.
                 async with self._connection.transaction() if self._transaction else contextlib.nullcontext():
-                    self._last_row = await self._write_rows(events, offset, self._last_row)
+                    self._last_row = await self._write_rows(events, planned, self._last_row)
         except asyncpg.PostgresError as error:
             state = str(getattr(error, "sqlstate", ""))
             if state.startswith(_TRANSIENT_ERRORS):
@@ -353,6 +352,7 @@ class Postgres:
             if await self._migrate(self._columns, rows):
                 return await self.write(events, offset)
             raise await self._classify(error, rows) from None
+        self._offset.written(planned)
         self._has_passed_trial = False
 
     async def begin(self) -> None:
@@ -424,7 +424,7 @@ class Postgres:
         )
         return None if newest is None else (newest[0], newest[1])
 
-    async def _write_results(self, events: Sequence[Event[Any]], offset: bytes) -> _RowKey | None:
+    async def _write_results(self, events: Sequence[Event[Any]], offset: OffsetWrite) -> _RowKey | None:
         """Replace the provisional rows of the events. Return the row that was written last."""
         connection = self._connection
         time, device, result_id, provisional = map(
@@ -451,20 +451,23 @@ class Postgres:
             return await self._write_rows(inserted, offset, None if kept in keys else kept)
 
     async def _write_rows(
-        self, events: Sequence[Event[Any]], offset: bytes, before: _RowKey | None
+        self, events: Sequence[Event[Any]], offset: OffsetWrite, before: _RowKey | None
     ) -> _RowKey | None:
         """Insert events if the row `before` still exists. Return the row that was written last."""
         rows = self._rows_of(events)
         last_row = (rows[-1][self._layout.time], rows[-1][self._id]) if rows else before
         document = msgspec.json.encode(rows).decode()
         is_written = await self._connection.fetchval(
-            self._insert,
+            self._insert_with_piece if offset.piece else self._insert,
             *self._owner,
-            offset,
+            offset.value,
             *last_row or (None, None),
             document,
             *(self._refill and before) or (None, None),
+            *offset.piece,
         )
+        if not is_written and offset.piece and await self._has_last_row():
+            raise ConnectionResetError(f"another node has changed the offset in {self._offsets}")
         if not is_written:
             raise ConnectionResetError(
                 f"{self._table} has lost the row that was written last, and is filled again;"

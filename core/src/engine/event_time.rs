@@ -465,6 +465,7 @@ impl Engine {
             node.entered = EventId::default();
             if let Some(operator) = node.operator(stage) {
                 act(operator.as_mut(), &mut self.out);
+                self.due = self.due.min(operator.deadline().unwrap_or(i64::MAX));
             }
             self.spill(id, stage);
             self.resume_held();

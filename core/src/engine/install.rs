@@ -10,7 +10,7 @@ use crate::format_level::FormatLevel;
 use crate::node::{Description, Node, Sink, Spec, Stage, StageDescription};
 use crate::operator::BuildError;
 use crate::operator::saved::{load_layers, save_layer};
-use crate::operator::{Extent, Table};
+use crate::operator::{Extent, Rewrite, Table};
 use crate::registry::DropReason;
 use crate::translation::Translation;
 
@@ -281,38 +281,55 @@ impl Engine {
             .nodes
             .get_mut(&id)
             .ok_or_else(|| BuildError("no such operator".into()))?;
-        let mut states = vec![Vec::new(); node.stages.len()];
+        let (mut states, mut own_bytes) = (vec![Vec::new(); node.stages.len()], 0);
         for (place, state) in states.iter_mut().enumerate() {
             if let Some((operator, gaps)) = node.operator_with_gaps(place) {
-                *state = save_layer(operator, gaps, self.producer, extent, level)?;
+                let (layer, bytes) = save_layer(operator, gaps, self.producer, extent, level)?;
+                (*state, own_bytes) = (layer, own_bytes + bytes);
             }
         }
+        node.own_bytes = own_bytes;
         Ok(states)
     }
 
-    /// Note that the state of a node is saved. Its next layer of changes begins here.
-    pub fn settle_state(&mut self, id: u32) {
+    /// Add the next rows of a round to the next layer of changes of a node.
+    pub fn rewrite_state(&mut self, id: u32, rewrite: &mut Rewrite) {
+        self.each_table(id, |table| table.rewrite(rewrite));
+    }
+
+    /// Note that the state of a node is saved, so that its next layer of changes begins here. Returns the size that the
+    /// whole state would have.
+    pub fn settle_state(&mut self, id: u32) -> usize {
+        let mut bytes = self.nodes.get(&id).map_or(0, |node| node.own_bytes);
+        self.each_table(id, |table| bytes += table.settle());
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.saved_bytes = bytes;
+        }
+        bytes
+    }
+
+    fn each_table(&mut self, id: u32, mut act: impl FnMut(&mut dyn Table)) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
         for place in 0..node.stages.len() {
             if let Some(operator) = node.operator(place) {
-                operator.tables().into_iter().for_each(Table::settle);
+                operator.tables().into_iter().for_each(&mut act);
             }
         }
     }
 
     /// Restore the state of a node that has the same stages. On an error, nothing has changed.
     pub fn load(&mut self, id: u32, states: &[impl AsRef<[u8]>]) -> Result<(), BuildError> {
-        self.load_translated(id, states, &mut Translation::default())
+        self.load_translated(id, &as_pieces(states), &mut Translation::default())
     }
 
-    /// Restore a state that another graph has saved. If the translation has `missing` payloads afterwards, nothing has
-    /// changed.
+    /// Restore a state that another graph has saved. The layers of each stage may be in several pieces. If the
+    /// translation has `missing` payloads afterwards, nothing has changed.
     pub fn load_translated(
         &mut self,
         id: u32,
-        states: &[impl AsRef<[u8]>],
+        states: &[Vec<&[u8]>],
         translation: &mut Translation,
     ) -> Result<(), BuildError> {
         let before = self.save_at(id, Extent::Whole, FormatLevel::UNRESTRICTED);
@@ -328,7 +345,7 @@ impl Engine {
         let result = translation.during(|| load_stages(node, states, self.producer));
         let failed = result.is_err() || !translation.missing.is_empty();
         if let (true, Ok(before)) = (failed, before) {
-            load_stages(node, &before, self.producer)?;
+            load_stages(node, &as_pieces(&before), self.producer)?;
         }
         for place in 0..states.len() {
             if let Some(operator) = node.operator(place) {
@@ -348,10 +365,14 @@ impl Engine {
     }
 }
 
-fn load_stages(node: &mut Node, states: &[impl AsRef<[u8]>], own: Tag) -> Result<(), BuildError> {
+fn as_pieces(states: &[impl AsRef<[u8]>]) -> Vec<Vec<&[u8]>> {
+    states.iter().map(|state| vec![state.as_ref()]).collect()
+}
+
+fn load_stages(node: &mut Node, states: &[Vec<&[u8]>], own: Tag) -> Result<(), BuildError> {
     for (place, state) in states.iter().enumerate() {
         if let Some((operator, gaps)) = node.operator_with_gaps(place) {
-            load_layers(operator, gaps, own, state.as_ref())?;
+            load_layers(operator, gaps, own, state)?;
         }
     }
     Ok(())

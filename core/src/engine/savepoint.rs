@@ -99,8 +99,10 @@ impl Supervision {
 }
 
 impl Engine {
-    /// Work only in steps from now on. The failures of the `exempt` nodes end no step.
-    pub fn supervise(&mut self, exempt: Vec<u32>) {
+    /// Work only in steps from now on. The failures of the `exempt` nodes end no step. A window stage that has emitted
+    /// `step_results` in one step pauses, and continues when the timers of the next one fire.
+    pub fn supervise(&mut self, exempt: Vec<u32>, step_results: usize) {
+        self.out.step_results = Some(step_results.max(1));
         self.supervision = Some(Box::new(Supervision {
             exempt,
             ..Supervision::default()
@@ -148,6 +150,11 @@ impl Engine {
     /// Whether an operator has work that it will do without further events.
     pub fn has_busy_operator(&self) -> bool {
         self.nodes.keys().any(|id| self.is_busy(*id))
+    }
+
+    /// Whether a stage has results that are due, and wait for the next step.
+    pub fn is_paused(&self) -> bool {
+        (self.nodes.values()).any(|node| node.timed().any(|(_, operator)| operator.is_paused()))
     }
 
     /// Record a failure of a stage for the supervisor, if there is one. `stage` None: no input is to blame.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::keyed::Key;
 use super::sorted::Sorted;
-use super::{BuildError, Extent, Table, load, save};
+use super::{BuildError, Extent, Rewrite, Table, load, save};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
 use crate::gap::{Gap, Scope, hash};
@@ -268,8 +268,12 @@ impl Table for Gaps {
         Ok(())
     }
 
-    fn settle(&mut self) {
-        self.rows.settle();
+    fn rewrite(&mut self, rewrite: &mut Rewrite) {
+        self.rows.rewrite(rewrite);
+    }
+
+    fn settle(&mut self) -> usize {
+        self.rows.settle()
     }
 
     fn savepoint(&mut self) {

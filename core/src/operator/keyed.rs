@@ -14,7 +14,7 @@ use std::hash::{BuildHasher, RandomState};
 use hashbrown::HashTable;
 use serde::{Deserialize, Serialize};
 
-use self::changes::{Change, Changes};
+use self::changes::{Change, Changes, Round};
 use self::shares::Shares;
 pub(super) use self::undo::Undone;
 use self::undo::{Logged, LostLogged, Undo};
@@ -56,6 +56,9 @@ pub(super) struct Entry<S> {
     newer: usize,
     #[serde(skip)]
     change: Change,
+    /// Its size when it was last saved.
+    #[serde(skip)]
+    bytes: u32,
     /// The number of the last savepoint that has a copy of it, or in which it was created.
     #[serde(skip)]
     copied_in: u32,
@@ -74,6 +77,9 @@ pub(super) struct Keyed<S> {
     lost: Lost,
     evicted: u64,
     changes: Changes,
+    round: Round,
+    /// The sum of `Entry::bytes`.
+    bytes: usize,
     undo: Undo<S>,
     shares: Shares,
     /// Whether any full key so far has had both a device and a key.
@@ -160,6 +166,8 @@ impl<S: Clone> Keyed<S> {
             lost: Lost::default(),
             evicted: 0,
             changes: Changes::default(),
+            round: Round::default(),
+            bytes: 0,
             undo: Undo::new(),
             shares: Shares::default(),
             has_pairs: false,
@@ -375,7 +383,7 @@ impl<S: Clone> Keyed<S> {
             }
             return;
         }
-        self.changes = Changes::default();
+        (self.changes, self.round, self.bytes) = Default::default();
         self.shares = Shares::default();
         self.places.clear();
         self.entries.clear();
@@ -394,6 +402,7 @@ impl<S: Clone> Keyed<S> {
             older: NONE,
             newer: NONE,
             change: Change::New,
+            bytes: 0,
             copied_in: self.undo.number,
         };
         self.undo.note(Logged::Added);
@@ -429,6 +438,10 @@ impl<S: Clone> Keyed<S> {
         self.unlink(place);
         let gone = self.entries.swap_remove(place);
         self.shares.remove(&gone);
+        self.bytes -= gone.bytes as usize;
+        if self.round.next == self.len() {
+            self.round.next = place;
+        }
         if gone.change != Change::New {
             self.changes.removed.push(key.clone());
         }
@@ -465,5 +478,8 @@ impl<S: Clone> Keyed<S> {
     fn unlink(&mut self, place: usize) {
         let (older, newer) = (self.entries[place].older, self.entries[place].newer);
         self.join(older, newer);
+        if self.round.next == place {
+            self.round.next = older;
+        }
     }
 }

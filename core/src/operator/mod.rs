@@ -84,7 +84,7 @@ pub use item::{Item, Lineage, Position, Record};
 pub use partition::partition_of;
 pub use probe::Probe;
 pub use producers::{ProducerFault, ProducerFaults};
-pub use saved::{Extent, Table};
+pub use saved::{Extent, Rewrite, Table};
 pub(crate) use scatter::NUMBERED;
 pub use state_gaps::StateGaps;
 pub use trail::Trail;
@@ -234,6 +234,11 @@ pub trait Operator: Send {
         false
     }
 
+    /// Whether it has emitted the most results that one step may have, and continues with `on_time` in the next.
+    fn is_paused(&self) -> bool {
+        false
+    }
+
     /// Correct the times in a loaded state. It may come from a machine whose steady clock was ahead, and no wait may
     /// become longer than configured. Implement this if the state contains times of the steady clock.
     fn resume(&mut self, _now: i64) {}
@@ -362,6 +367,8 @@ pub struct Out {
     pub(crate) is_live: bool,
     /// Whether the caller delivers the progress reports of remote producers.
     pub(crate) gets_reports: bool,
+    /// In a supervised graph: the results after which a stage pauses until the next step.
+    pub(crate) step_results: Option<usize>,
     /// The producer of this graph's own events.
     pub(crate) producer: Tag,
     pub(crate) producer_faults: ProducerFaults,
@@ -595,10 +602,32 @@ pub fn save_into<T: serde::Serialize>(state: &T, buffer: &mut [u8]) -> Result<()
     written.map(|_| ())
 }
 
+/// Encode a state, and behind it an extension if there is one.
+pub fn save_extended<T: serde::Serialize, E: serde::Serialize>(
+    state: &T,
+    extension: Option<&E>,
+) -> Result<Vec<u8>, BuildError> {
+    match extension {
+        Some(extension) => save(&(state, extension)),
+        None => save(state),
+    }
+}
+
+/// Decode what `save_extended` has returned.
+pub fn load_extended<T: DeserializeOwned, E: DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<(T, Option<E>), BuildError> {
+    let (state, rest) = postcard::take_from_bytes(bytes).map_err(|error| invalid_state(&error))?;
+    Ok((state, (!rest.is_empty()).then(|| load(rest)).transpose()?))
+}
+
 /// Decode a state.
 pub fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BuildError> {
-    postcard::from_bytes(bytes)
-        .map_err(|error| BuildError(format!("the saved state is not valid: {error}")))
+    postcard::from_bytes(bytes).map_err(|error| invalid_state(&error))
+}
+
+fn invalid_state(error: &postcard::Error) -> BuildError {
+    BuildError(format!("the saved state is not valid: {error}"))
 }
 
 /// Create the operator of a kind. `null` stands for an empty configuration.

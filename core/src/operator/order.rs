@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::{BuildError, Extent, Item, Operator, Out, Table, config, load, save};
+use super::{BuildError, Extent, Item, Operator, Out, Rewrite, Table, config, load, save};
 use crate::event::{EventId, Tag};
 use crate::format_level::FormatLevel;
 use crate::registry::{
@@ -92,8 +92,16 @@ impl Table for RecentIds {
         Ok(())
     }
 
-    fn settle(&mut self) {
+    fn rewrite(&mut self, rewrite: &mut Rewrite) {
+        if rewrite.begins {
+            self.unsettled = usize::MAX;
+        }
+    }
+
+    fn settle(&mut self) -> usize {
         self.unsettled = 0;
+        let newest = self.order.back().and_then(|id| super::saved_size(id).ok());
+        self.order.len() * newest.unwrap_or(0)
     }
 
     fn savepoint(&mut self) {

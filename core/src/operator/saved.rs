@@ -1,5 +1,8 @@
-//! The saved state of a stage. It consists of *layers*: the first has the whole state, and each further one what has
-//! changed since the layer before it. So the cost of saving follows the change, not the state.
+//! The saved state of a stage. It consists of *layers*, each with what has changed since the layer before it. So the
+//! cost of saving follows the change, not the state.
+//!
+//! In a *round*, consecutive layers also rewrite the rows that have not changed. Once it is finished, the layers before
+//! it are not needed. A layer says where the round continues, so another process can finish it.
 //!
 //! A layer has the stage's own bytes (`Operator::save`), of which only the last count, and a part for each `Table`.
 //! A further part has its `InputGaps`, if there are any. `Operator::added_tables` follow that part, which may then be empty.
@@ -19,6 +22,17 @@ pub enum Extent {
     Changes,
 }
 
+/// The part of a round that the next layers rewrite.
+#[derive(Clone, Copy, Debug)]
+pub struct Rewrite {
+    /// Whether a round begins with them.
+    pub begins: bool,
+    /// How many more bytes may be rewritten. The last row may exceed that.
+    pub budget: usize,
+    /// Becomes false if a table has rows left.
+    pub is_finished: bool,
+}
+
 /// A part of a state that can be large, and knows what has changed in it.
 pub trait Table {
     /// Return its part of a layer.
@@ -27,8 +41,11 @@ pub trait Table {
     /// Replace the content by that of some layers, oldest first. Everything then counts as changed.
     fn load(&mut self, layers: &[&[u8]]) -> Result<(), BuildError>;
 
-    /// Note that the content is saved, so that later changes are counted from here.
-    fn settle(&mut self);
+    /// Add the next rows of the round to the changes.
+    fn rewrite(&mut self, rewrite: &mut Rewrite);
+
+    /// Note that the content is saved, so that later changes are counted from here. Returns the bytes of all rows.
+    fn settle(&mut self) -> usize;
 
     /// Begin to record changes, so that they can be undone. Do not save or settle before they end.
     fn savepoint(&mut self);
@@ -40,23 +57,26 @@ pub trait Table {
     fn roll_back(&mut self);
 }
 
-/// Return a layer of a stage. It is empty if the whole state is asked for, and the stage has none.
+/// Return a layer of a stage, and its bytes outside of tables. It is empty if the whole state is asked for, and the
+/// stage has none.
 pub(crate) fn save_layer(
     operator: &mut dyn Operator,
     gaps: &InputGaps,
     producer: Tag,
     extent: Extent,
     level: FormatLevel,
-) -> Result<Vec<u8>, BuildError> {
-    let mut parts = vec![operator.save(level)?];
+) -> Result<(Vec<u8>, usize), BuildError> {
+    let (own, gaps) = (operator.save(level)?, gaps.save()?);
+    let own_bytes = own.len() + gaps.as_ref().map_or(0, Vec::len);
+    let mut parts = vec![own];
     for table in operator.tables() {
         parts.push(table.save(extent, level)?);
     }
     let added = parts.split_off(parts.len() - operator.added_tables());
-    parts.extend(gaps.save()?.or((!added.is_empty()).then(Vec::new)));
+    parts.extend(gaps.or((!added.is_empty()).then(Vec::new)));
     parts.extend(added);
     if extent == Extent::Whole && parts.iter().all(Vec::is_empty) {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), 0));
     }
     let size = producer.len() + parts.iter().map(|part| 4 + part.len()).sum::<usize>();
     let mut layer = Vec::with_capacity(4 + size);
@@ -66,19 +86,21 @@ pub(crate) fn save_layer(
         layer.extend_from_slice(&length(part.len())?);
         layer.extend_from_slice(&part);
     }
-    Ok(layer)
+    Ok((layer, own_bytes))
 }
 
-/// Restore a stage from its layers. The events of the graph that has saved them now belong to `producer`.
+/// Restore a stage from its layers. Each piece of `state` has any number of them. The events of the graph that has saved
+/// them now belong to `producer`.
 pub(crate) fn load_layers(
     operator: &mut dyn Operator,
     gaps: &mut InputGaps,
     producer: Tag,
-    state: &[u8],
+    state: &[&[u8]],
 ) -> Result<(), BuildError> {
     let mut tables = vec![Vec::new(); operator.tables().len()];
     let (mut last, mut last_gaps) = (None, None);
-    for layer in split(state)? {
+    let pieces = state.iter().map(|piece| split(piece));
+    for layer in pieces.collect::<Result<Vec<_>, _>>()?.concat() {
         let (from, rest) = layer.split_first_chunk().ok_or_else(invalid)?;
         let parts = split(rest)?;
         let (own, parts) = parts.split_first().ok_or_else(invalid)?;
@@ -86,7 +108,7 @@ pub(crate) fn load_layers(
         let (parts, rest) = parts.split_at_checked(required).ok_or_else(invalid)?;
         last_gaps = rest.first().copied().filter(|part| !part.is_empty());
         let added = rest.get(1..).unwrap_or_default();
-        if ![0, operator.added_tables()].contains(&added.len()) {
+        if added.len() > operator.added_tables() {
             return Err(invalid());
         }
         for (table, part) in tables.iter_mut().zip(parts.iter().chain(added)) {

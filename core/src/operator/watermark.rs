@@ -34,6 +34,7 @@ use self::keys::{KeyTime, READY};
 use self::origins::OriginTime;
 pub(super) use self::origins::WAIT_MAX;
 pub use self::origins::Waiting;
+pub(super) use self::passing::Pending;
 use self::writers::{Writer, WriterTime};
 use super::ahead::Fits;
 use super::gaps::Gaps;

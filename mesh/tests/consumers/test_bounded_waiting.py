@@ -12,6 +12,8 @@ from mesh.tests.consumers.test_late_uploads import FUEL, MINUTE, RESULTS, SECOND
 from mesh.tests.durable.test_producer_progress import stored_reports
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
+from meshfold_core.operators import savepoints
+from meshfold_mesh.consumers.checkpoints import records, round_schedule
 
 pytestmark = pytest.mark.slow
 
@@ -52,6 +54,89 @@ async def test_at_the_state_limit_the_oldest_windows_become_final_after_a_warnin
     results = await active.history(RESULTS)
     assert len({(event.key, event.time) for event in results}) == len(results) == 12_000
     assert not any("STATE_PARTIAL" in event.taints for event in list(results)[len(forced) :])
+
+
+@pytest.mark.parametrize("ending", ["upload", "retirement"])
+@pytest.mark.parametrize("keys", [10, pytest.param(1000, marks=pytest.mark.soak)])
+async def test_shared_keys_wait_a_day_for_an_offline_site_through_failovers(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, keys: int, ending: str
+) -> None:
+    """All windows end with one entry. With fewer keys, the limits are lower in proportion."""
+    for module, limit in (
+        (savepoints, "STEP_RESULTS"),
+        (records, "RECORD_BYTES"),
+        (round_schedule, "BURST_BYTES"),
+    ):
+        monkeypatch.setattr(module, limit, getattr(module, limit) * keys // 1000)
+    mesh = simulated_mesh
+    minutes = 1440
+    start_ns = minutes_ago(minutes + 5)
+    names = [f"product-{number}" for number in range(keys)]
+    energy = mf.route("shared/meters/kwh", float, retention="30d", retention_bytes=1 << 30)
+    sums = mf.route("shared/meters/sums", float, retention="30d", retention_bytes=1 << 30)
+    results: dict[tuple[str | None, int], float] = {}
+    unexpected: list[object] = []
+
+    def declare(node: mf.Node) -> None:
+        windows = node.pipe(energy).key_by(mf.key).tumbling_window("1m", aggregate=mf.sum_())
+        windows.results("final").into(sums, name="minutes", failover=True, state_bytes=keys * 2**19)
+
+    def collect(event: mf.Event[float]) -> None:
+        place = event.key, (event.time - start_ns) // MINUTE
+        if event.taints or place in results:
+            unexpected.append((place, list(event.taints)))
+        results[place] = event.value
+
+    async def fail_over() -> None:
+        (task,) = (await mesh.command("consumer show minutes --json")).json["consumers"]
+        mesh.kill(task["node"])
+        await mesh.advance(10)
+        await mesh.restart(task["node"])
+
+    workers = (("worker-1", app_of(declare)), ("worker-2", app_of(declare)))
+    _, _, office, site = await mesh.start(*workers, "office", "site")
+    office.bridge.graph.observe(sums, collect)
+    office.bridge.read(sums, since="first")
+    await site.publish(energy, 0.0, key=names[0], time=start_ns, until="broker")
+    shared = await office.bridge.share(energy).ready()
+    with mesh.disconnect(site):
+        for first in range(0, minutes + 1, 30):
+            own = [
+                (minute, key) for minute in range(first, min(first + 30, minutes + 1)) for key in range(keys)
+            ]
+            office.bridge.graph.publish_many(
+                energy,
+                [float(minute + key) for minute, key in own],
+                times=[start_ns + minute * MINUTE for minute, _ in own],
+                keys=[names[key] for _, key in own],
+            )
+            await shared.reached("broker", 60)
+            await mesh.advance(2)
+            if first == minutes // 2:
+                await fail_over()
+        await mesh.advance(20)
+        assert not results
+        if ending == "upload":
+            times = [start_ns + minute * MINUTE for minute in range(minutes + 1)]
+            site.bridge.graph.publish_many(
+                energy, [0.5] * len(times), times=times, keys=[names[0]] * len(times)
+            )
+        else:
+            mesh.kill("site")
+            await mesh.command("node retire site")
+    await mesh.until(lambda: results, within=300)
+    assert len(results) < keys * minutes // 2
+    await fail_over()
+    await mesh.until(lambda: len(results) >= keys * minutes, within=3000)
+    added = 0.5 * (ending == "upload")
+    assert results == {
+        (name, minute): minute + key + added * (key == 0)
+        for minute in range(minutes)
+        for key, name in enumerate(names)
+    }
+    if ending == "upload":
+        assert not unexpected
+        assert not (await mesh.status()).problems
 
 
 @pytest.mark.soak_variants

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-import copy
+import math
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import closing
+from random import Random
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
+import msgspec
 import pytest
 
-from mesh.tests.support.models import Model, Steps, check_model, next_state
+from mesh.tests.support.models import Content, KeyedTotals, Model, Steps, check_model
 from meshfold_core.errors import Fenced, NotLeader, StoreDamaged, StoreUnavailable, TooLarge
-from meshfold_core.operators.state_changes import Increment
+from meshfold_core.operators.layers import Rewrite
+from meshfold_mesh.consumers.checkpoints import records, round_schedule
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.records import (
     CHANGELOG_RECORD,
     FRAME_BYTES,
     LEASE_COMMITS,
-    ChangelogRecord,
-    ChangelogState,
+    Commit,
     OutputBatch,
 )
 from meshfold_mesh.consumers.failover import changelog as module
@@ -40,92 +44,26 @@ from security.tests.parties import Mesh, Party
 
 TASK = TaskName("sums", "0")
 ROUTE = TASK.changelog
-STATE_BYTES = 20
-LARGE_STATE_BYTES = 5
-CHANGES = 3
+STATE_BYTES = 100_000
+PAUSE_RECORDS = 3
 
 
 def outputs_of(size_bytes: int) -> list[OutputBatch]:
     return [OutputBatch("route", 1, 1, b"", bytes(size_bytes), b"")]
 
 
-class StateModel(Model):
-    """The records alone."""
-
-    async def start(self) -> Steps:
-        self.state = ChangelogState()
-        self.records: list[ChangelogRecord] = []
-        self.parts: dict[str, bytes] = {}
-        #: each part as it was last written in full
-        self.whole: dict[str, bytes] = {}
-        self.token = self.number = 0
-        await self.claim()
-        await self.commit()
-        return {self.commit: 8, self.claim: 1, self.crash_and_reopen: 2}
-
-    async def claim(self) -> None:
-        self.token += 1
-        self.records.append(ChangelogRecord("claim", self.token))
-        assert self.state.apply(self.records[-1])
-
-    async def commit(self) -> None:
-        state = self.state
-        parts, result = next_state(self.chance, self.parts)
-        replaced = {name: part for name, part in parts.items() if isinstance(part, bytes)}
-        increments = {
-            name: part.data for name, part in parts.items() if isinstance(part, Increment) and part.data
-        }
-        whole = {name: (self.whole | replaced)[name] for name in parts}
-        whole_bytes = len(b"".join(whole.values()))
-        assert state.sizes(parts) == (len(parts) + whole_bytes, len(b"".join(result.values())) - whole_bytes)
-        assert state.added_bytes(parts) == sum(
-            len(result[name][len(self.parts.get(name, b"")) :]) for name in parts
-        )
-        changed = {name: part for name, part in replaced.items() if part != self.whole.get(name)}
-        assert state.changed_bytes(parts) == len(b"".join((changed | increments).values()))
-        self.number += self.chance.randint(1, 2)
-        create = state.snapshot if self.maybe(0.2) else state.change
-        record = create(self.token, self.number, parts, outputs_of(self.number))
-        if record.kind == "change":
-            assert record.increments == increments
-            assert not any(
-                self.whole.get(name) == self.parts.get(name) == part for name, part in record.parts.items()
-            )
-        assert not state.apply(create(self.token - 1, self.number, parts, []))
-        assert state.apply(record)
-        assert not state.apply(record)
-        self.records.append(record)
-        self.parts = result
-        self.whole = whole if record.kind == "change" else result
-
-    async def crash_and_reopen(self) -> None:
-        """The broker has lost one record, and the node has a copy of the state up to that one."""
-        lost = max(0, len(self.records) - self.chance.randint(2, 5))
-        local = ChangelogState()
-        for record in self.records[:lost]:
-            local.apply(record)
-        restored = copy.deepcopy(local)
-        local.apply(self.records[lost])
-        await self.claim()
-        rejected = [record for record in self.records[lost + 1 :] if not restored.apply(record)]
-        restored.check_invariants()
-        assert restored.unreachable == (rejected[-1].number if rejected else 0)
-        if local.number > restored.number:
-            restored.fill_gap(local)
-        self.compare_state(restored)
-
-    def compare_state(self, state: ChangelogState) -> None:
-        state.check_invariants()
-        assert (state.token, state.number, state.joined()) == (self.token, self.number, self.parts)
-        assert (state.outputs, state.after_gap) == (outputs_of(self.number), [])
-        assert state.size_bytes == len(b"".join(self.parts.values()))
-
-    async def compare(self) -> None:
-        self.compare_state(self.state)
+@pytest.fixture
+def small_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A round of `KeyedTotals` takes about ten commits, and many commits have several records."""
+    monkeypatch.setattr(module, "PAUSE_RECORDS", PAUSE_RECORDS)
+    monkeypatch.setattr(module, "LARGE_STATE_BYTES", 1000)
+    monkeypatch.setattr(module, "FRAME_BYTES", 0)
+    monkeypatch.setattr(round_schedule, "BURST_BYTES", 300)
+    monkeypatch.setattr(records, "RECORD_BYTES", 700)
 
 
-def test_the_state_of_a_changelog_agrees_with_a_dictionary() -> None:
-    check_model(StateModel, histories=8, steps=60)
+class Crash(Exception):
+    """The leader has stopped before a write."""
 
 
 class MemoryLog:
@@ -135,6 +73,8 @@ class MemoryLog:
         self.batches: list[Batch] = []
         #: what happens to the next writes: `lost`, `unrecognized`, or `unknown` (stored, but with an error)
         self.faults: list[str] = []
+        #: how many more writes succeed before the leader crashes
+        self.writes_left = math.inf
         self.first_seq = self.mark = self.slow_commits = 0
         self.write_s = 0.0
         self.can_trim = True
@@ -151,7 +91,9 @@ class MemoryLog:
 
     async def append(self, route: object, batch: Sections, *, producer_id: ProducerId, token: int) -> int:
         assert (batch.count, len(producer_id.incarnation)) == (1, 8)
-        self.last_number = batch.first_seq
+        self.writes_left -= 1
+        if self.writes_left < 0:
+            raise Crash
         fault = self.faults.pop() if self.faults else ""
         await asyncio.sleep(self.write_s)
         if fault != "lost":
@@ -166,9 +108,8 @@ class MemoryLog:
     async def trim(self, route: object, seq: int, generation: str, mark: int) -> None:
         if not self.can_trim:
             raise StoreUnavailable("the broker is offline")
-        assert mark > self.mark
-        self.first_seq = seq
-        self.mark = mark
+        self.first_seq = max(self.first_seq, seq)
+        self.mark = max(self.mark, mark)
 
 
 class MemoryReader:
@@ -191,7 +132,7 @@ class MemoryReader:
             del self.delays[-1:]
             await asyncio.sleep(1)
             return None
-        self.position += 1
+        self.position = max(self.position + 1, self.log.first_seq)
         return self.log.batches[self.position - 1]
 
     async def backlog(self) -> AsyncIterator[Batch]:
@@ -204,12 +145,19 @@ class MemoryReader:
 class Leader:
     """One run of a task. It is also the lease and the local copy of its changelog."""
 
-    def __init__(self, log: MemoryLog, token: int, state_bytes: int = STATE_BYTES) -> None:
+    def __init__(
+        self,
+        log: MemoryLog,
+        token: int,
+        state_bytes: int = STATE_BYTES,
+        standby: ChangelogReader | None = None,
+    ) -> None:
         self.token = SimpleNamespace(number=token, election=TASK.election)
         self.is_valid = True
-        self.copied: list[ChangelogRecord] = []
-        self.source = MemoryReader(log)
-        self.reader = ChangelogReader(cast(Any, self.source), "generation")
+        #: what a local copy has
+        self.copied = ChangelogState()
+        self.reader = standby or ChangelogReader(cast(Any, MemoryReader(log)), "generation")
+        self.source = cast(MemoryReader, self.reader.log_reader)
         task: Any = SimpleNamespace(name=TASK, state_bytes=state_bytes)
         self.changelog = TaskChangelog(cast(Any, log), self.reader, task, cast(Any, self), cast(Any, self))
         self.trimmer = ChangelogTrimmer(cast(Any, log), ROUTE, self.changelog)
@@ -218,130 +166,186 @@ class Leader:
         if not self.is_valid:
             raise NotLeader("the lease has expired")
 
-    async def add(self, record: ChangelogRecord, data: bytes, state: ChangelogState) -> None:
-        self.copied.append(record)
+    async def add(self, commit: Commit, size_bytes: int, state: ChangelogState) -> None:
+        if commit.after != self.copied.number:
+            commit = state.copy(commit.token, commit.number, state.unchanged(), commit.outputs)
+        for record in commit.records():
+            assert self.copied.apply(record)
 
 
 class LeaderModel(Model):
-    """Successive leaders of one task."""
+    """Successive leaders of one task, and a standby that reads at its own pace."""
+
+    #: What the histories have reached, so that the test cannot pass without it.
+    reached: ClassVar = Counter[str]()
 
     async def start(self) -> Steps:
         self.log = MemoryLog()
-        self.parts: dict[str, bytes] = {}
+        self.content = Content()
         self.outputs: list[OutputBatch] = []
         self.token = 0
-        #: the position of the last valid snapshot in the log
-        self.snapshot_seq = 0
+        self.standby = Leader(self.log, 0).reader
         await self.claim()
-        return {self.commit: 15, self.trim: 3, self.request_snapshot: 1, self.crash_and_take_over: 2}
+        return {
+            self.commit: 20,
+            self.trim: 5,
+            self.request_round: 1,
+            self.follow: 1,
+            self.crash_within_a_commit: 2,
+            self.take_over: 1,
+            self.lose_a_record: 1,
+        }
 
-    def draw_faults(self) -> int:
-        count = self.chance.choice([0] * 6 + [1, ATTEMPTS_MAX - 1])
+    def draw_faults(self) -> None:
+        count = self.chance.choice([0] * 20 + [1, ATTEMPTS_MAX - 1])
         self.log.faults = self.chance.choices(["lost", "unknown", "unrecognized"], k=count)
-        return count
 
     async def claim(self) -> None:
         self.token += 1
-        self.leader = Leader(self.log, self.token)
-        if self.maybe():
-            await self.leader.reader.follow()
-        self.writes = 1 + self.draw_faults()
+        self.log.writes_left = math.inf
+        is_standby = self.maybe()
+        self.leader = Leader(self.log, self.token, standby=self.standby if is_standby else None)
+        if is_standby:
+            self.reached["a standby behind the trim"] += self.leader.source.position + 1 < self.log.first_seq
+            self.standby = Leader(self.log, 0).reader
+        self.draw_faults()
         await self.leader.changelog.claim()
-        assert (self.leader.changelog.mark, self.leader.copied) == (self.log.mark, [])
-        self.needs_snapshot = len(b"".join(self.parts.values())) <= LARGE_STATE_BYTES
-        self.number = self.token * LEASE_COMMITS
-        self.mark = self.unmarked = self.own_snapshot_seq = 0
-        self.trimming = asyncio.create_task(self.leader.trimmer.run())
+        state = self.leader.changelog.state
+        self.reached["a takeover within a round"] += state.is_in_round
+        self.task = KeyedTotals(state.parts.pieces)
 
-    async def crash_and_take_over(self) -> None:
+    async def follow(self) -> None:
+        await self.standby.follow()
+
+    async def request_round(self) -> None:
+        self.leader.changelog.rounds.request()
+
+    async def commit(self) -> None:
+        changelog = self.leader.changelog
+        if self.maybe(0.1):
+            self.log.store(self.chance.choice([None, b"not a record"]))
+            assert not Leader(self.log, 0).reader.apply(self.log.batches[-1])
+        self.draw_faults()
+        if not self.log.faults:
+            self.leader.source.delays = self.chance.choice([[], [], [True] * 2, [False] * int(READ_S + 2)])
+        rewrite = changelog.rounds.next_rewrite(changelog.state)
+        parts, content = self.task.capture(self.chance, self.content, rewrite)
+        outputs = outputs_of(self.chance.choice([0, 10, 500])) * self.chance.randrange(3)
+        await asyncio.wait_for(changelog.commit(parts, outputs, rewrite), 600)
+        self.content, self.outputs = content, outputs
+        self.reached["a round of several commits"] += rewrite.ends and not rewrite.begins
+        assert changelog.last_sent == changelog.state.number > self.token * LEASE_COMMITS
+        assert changelog.next_mark == changelog.state.number or not rewrite.ends
+        assert KeyedTotals.content_of(self.leader.copied.parts) == content
+
+    async def crash_within_a_commit(self) -> None:
+        """The leader stops before any of the records. What it has written must not count."""
+        changelog = self.leader.changelog
+        rewrite = changelog.rounds.next_rewrite(changelog.state)
+        parts, content = self.task.capture(self.chance, self.content, rewrite)
+        outputs = outputs_of(500) * self.chance.randrange(4)
+        self.log.writes_left = writes = self.chance.randrange(4)
+        self.log.faults = []
+        try:
+            await changelog.commit(parts, outputs, rewrite)
+        except Crash:
+            self.reached["a crash between two fragments"] += writes > 0
+        else:
+            self.content, self.outputs = content, outputs
+        await self.claim()
+
+    async def take_over(self) -> None:
         deposed = self.leader
-        self.trimming.cancel()
         if self.maybe(0.3):
             self.log.faults = ["lost"] * ATTEMPTS_MAX
             with pytest.raises(StoreDamaged):
                 await (
-                    deposed.changelog.commit({}, [])
+                    deposed.changelog.commit({}, [], Rewrite())
                     if self.maybe()
                     else Leader(self.log, 10**6).changelog.claim()
                 )
         await self.claim()
         deposed.is_valid = self.maybe()
         with pytest.raises(Fenced if deposed.is_valid else NotLeader):
-            await deposed.changelog.commit({"a": b"deposed"}, [])
-        self.log.last_number = self.writes
+            await deposed.changelog.commit({"a": b"deposed"}, [], Rewrite("begins"))
+        # Its trimming removes nothing that its successor needs.
+        await self.trim(deposed)
         late = Leader(self.log, self.token - 1)
-        if self.maybe():
-            await late.reader.follow()
         with pytest.raises(Fenced):
             await late.changelog.claim()
         assert not late.changelog.written_bytes
 
-    async def request_snapshot(self) -> None:
-        self.leader.changelog.request_snapshot()
-        self.needs_snapshot = True
-
-    async def commit(self) -> None:
-        changelog = self.leader.changelog
-        parts, result = next_state(self.chance, self.parts)
-        whole, appended = changelog.state.sizes(parts)
-        assert changelog.takes_increments(parts) == (not appended or whole + 2 * appended <= STATE_BYTES)
-        if whole + appended > STATE_BYTES:
-            with pytest.raises(TooLarge):
-                await changelog.commit(parts, [])
+    async def lose_a_record(self) -> None:
+        """The broker loses any one record, and the next leader has the local copy."""
+        copied = self.leader.copied
+        if not copied.number:
             return
-        if self.maybe(0.1):
-            self.log.store(self.chance.choice([None, b"not a record"]))
-            assert not Leader(self.log, 0).reader.apply(self.log.batches[-1])
-        retries = self.draw_faults()
-        if not retries:
-            self.leader.source.delays = self.chance.choice([[], [], [True] * 2, [False] * int(READ_S + 2)])
-        is_snapshot = changelog.wants_snapshot or bool(retries)
-        self.outputs = outputs_of(self.chance.randrange(3))
-        await asyncio.wait_for(changelog.commit(parts, self.outputs), 60)
-        self.parts = result
-        self.number += 1 + retries
-        self.writes += 1 + retries
-        self.needs_snapshot = False
-        record = CHANGELOG_RECORD.decode(self.log.batches[-1].payload or b"")
-        assert (record.kind == "snapshot", record.number, changelog.last_sent) == (
-            is_snapshot,
-            *[self.number] * 2,
-        )
-        assert self.leader.copied[-1] == record
-        if is_snapshot:
-            self.snapshot_seq = self.own_snapshot_seq = len(self.log.batches)
-        self.unmarked = 0 if is_snapshot else (self.unmarked + 1) % CHANGES
-        self.mark = self.mark if self.unmarked else self.number
+        place = self.chance.randrange(max(0, self.log.first_seq - 1), len(self.log.batches))
+        self.log.batches[place] = msgspec.structs.replace(self.log.batches[place], payload=None)
+        await self.claim()
+        changelog = self.leader.changelog
+        if changelog.state.number < copied.number:
+            self.reached["a gap"] += 1
+            changelog.state.fill_gap(copied)
+            self.task = KeyedTotals(changelog.state.parts.pieces)
+        changelog.request_copy()
+        await self.commit()
 
-    async def trim(self) -> None:
+    async def trim(self, leader: Leader | None = None) -> None:
         log = self.log
         log.can_trim = self.maybe(0.8)
-        expected = (
-            (self.own_snapshot_seq, self.mark) if log.can_trim and self.mark else (log.first_seq, log.mark)
-        )
-        self.leader.trimmer.committed()
-        await asyncio.wait([self.trimming], timeout=0.1)
-        assert not self.trimming.done()
-        assert (log.first_seq, log.mark) == expected
+        await (leader or self.leader).trimmer.trim()
 
     async def compare(self) -> None:
         changelog = self.leader.changelog
-        reader = self.leader.reader
         changelog.check_invariants()
-        reader.check_invariants()
-        assert (changelog.state.joined(), changelog.state.outputs) == (self.parts, self.outputs)
-        assert (changelog.next_mark, changelog.snapshot_seq) == (self.mark, self.own_snapshot_seq)
-        assert self.log.last_number == self.writes
-        changes = self.log.batches[self.snapshot_seq : self.leader.source.position]
-        assert reader.changes_bytes == sum(len(batch.payload or b"") + FRAME_BYTES for batch in changes)
-        assert changelog.wants_snapshot == (self.needs_snapshot or len(changes) >= CHANGES)
+        self.leader.reader.check_invariants()
+        self.standby.check_invariants()
+        fresh = Leader(self.log, 0).reader
+        await fresh.follow()
+        for state in (changelog.state, fresh.state):
+            assert (KeyedTotals.content_of(state.parts), state.outputs) == (self.content, self.outputs)
+            assert state.unreachable <= state.number
 
 
 @pytest.mark.slow
-def test_each_leader_continues_from_the_last_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "CHANGES_MAX", CHANGES)
-    monkeypatch.setattr(module, "LARGE_STATE_BYTES", LARGE_STATE_BYTES)
-    check_model(LeaderModel, histories=8, steps=80)
+@pytest.mark.usefixtures("small_rounds")
+def test_each_leader_continues_from_the_last_commit_wherever_a_round_was_interrupted() -> None:
+    LeaderModel.reached.clear()
+    check_model(LeaderModel, histories=10, steps=150)
+    assert len(+LeaderModel.reached) == 5, LeaderModel.reached
+
+
+@pytest.mark.usefixtures("small_rounds")
+async def test_the_changelog_stays_bounded_if_each_leader_crashes_after_two_commits() -> None:
+    chance = Random(1)
+    log = MemoryLog()
+    content = Content()
+    for token in range(1, 120):
+        leader = Leader(log, token)
+        changelog = leader.changelog
+        await changelog.claim()
+        task = KeyedTotals(changelog.state.parts.pieces)
+        for _ in range(2):
+            rewrite = changelog.rounds.next_rewrite(changelog.state)
+            parts, content = task.capture(chance, content, rewrite)
+            await changelog.commit(parts, [], rewrite)
+            await leader.trimmer.trim()
+        kept_bytes = sum(len(batch.payload or b"") for batch in log.batches[log.first_seq :])
+        assert token < 40 or kept_bytes < 9 * changelog.state.size_bytes
+    assert KeyedTotals.content_of(changelog.state.parts) == content
+
+
+def test_the_snapshots_and_changes_of_level_3_are_read() -> None:
+    state = ChangelogState()
+    for fields in (
+        ["snapshot", 1, 1, {"a": b"1", "b": b"2"}],
+        ["claim", 2],
+        ["snapshot", 2, 5, {"a": b"3", "c": b"4"}],
+        ["change", 2, 6, {"c": None}, [], 5, {"a": b"5"}],
+    ):
+        assert state.apply(CHANGELOG_RECORD.decode(msgspec.msgpack.encode(fields)))
+    assert (state.number, dict(state.parts), state.size_bytes) == (6, {"a": b"35"}, 2)
 
 
 async def claimed(log: MemoryLog, token: int, state_bytes: int) -> TaskChangelog:
@@ -368,8 +372,8 @@ async def test_outputs_may_exceed_the_limit_in_proportion_to_the_state(
     before: int, state: int, outputs: int, because: str | None
 ) -> None:
     changelog = await claimed(MemoryLog(), 1, 100)
-    await changelog.commit({"": bytes(before)}, [])
-    committing = changelog.commit({"": bytes(state)}, outputs_of(outputs))
+    await changelog.commit({"": bytes(before)}, [], Rewrite())
+    committing = changelog.commit({"": bytes(state)}, outputs_of(outputs), Rewrite())
     if because is None:
         await committing
     else:
@@ -378,30 +382,29 @@ async def test_outputs_may_exceed_the_limit_in_proportion_to_the_state(
     assert changelog.state.size_bytes == (before if because else state)
 
 
-async def test_a_large_state_is_marked_between_its_rare_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "CHANGES_MAX", CHANGES)
-    monkeypatch.setattr(module, "LARGE_STATE_BYTES", LARGE_STATE_BYTES)
+async def test_a_large_state_is_marked_between_its_rare_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "PAUSE_RECORDS", PAUSE_RECORDS)
     monkeypatch.setattr(CommitLimit, "events", lambda limit, free_bytes: free_bytes)
     log = MemoryLog()
     parts = {"": bytes(8 * FRAME_BYTES)}
     first = await claimed(log, 1, 10 * FRAME_BYTES)
-    await first.commit(parts, [])
+    await first.commit(parts, [], Rewrite())
     assert first.written_bytes == sum(len(batch.payload or b"") for batch in log.batches)
     second = await claimed(log, 2, 10 * FRAME_BYTES)
     assert first.events_max == second.events_max == 2 * FRAME_BYTES
-    assert second.takes_increments({"": bytes(11 * FRAME_BYTES)})
     marks = []
     for _ in range(12):
-        await second.commit(parts, [])
+        await second.commit(parts, [], second.rounds.next_rewrite(second.state))
         marks.append(second.next_mark % LEASE_COMMITS)
-    assert marks == [0, 0, 3, 3, 3, 6, 6, 8, 8, 8, 11, 11]
+    assert marks == [1, 1, 1, 4, 4, 4, 7, 7, 7, 10, 11, 11]
 
 
-async def test_one_large_change_makes_a_snapshot_due() -> None:
-    changelog = await claimed(MemoryLog(), 1, 2 * module.CHANGES_BYTES)
-    await changelog.commit({}, [])
-    await changelog.commit({}, outputs_of(module.CHANGES_BYTES))
-    assert changelog.wants_snapshot
+async def test_one_large_change_makes_a_round_due() -> None:
+    changelog = await claimed(MemoryLog(), 1, 2 * module.PAUSE_BYTES)
+    await changelog.commit({}, [], changelog.rounds.next_rewrite(changelog.state))
+    assert not changelog.rounds.next_rewrite(changelog.state).begins
+    await changelog.commit({}, outputs_of(module.PAUSE_BYTES), Rewrite())
+    assert changelog.rounds.next_rewrite(changelog.state).begins
 
 
 def test_the_writers_of_a_changelog_are_unknown_if_the_list_may_be_incomplete() -> None:
@@ -418,7 +421,7 @@ def test_a_slow_commit_is_reported_to_the_uplink() -> None:
         changelog = await claimed(log, 1, 10**6)
         for log.write_s in (0.1, 0.1, 0.1, 1):
             assert not log.slow_commits
-            await changelog.commit({}, outputs_of(BYTES_MIN - FRAME_BYTES))
+            await changelog.commit({}, outputs_of(BYTES_MIN - FRAME_BYTES), Rewrite())
         assert log.slow_commits == 1
 
     with closing(Simulation(0)) as simulation:

@@ -8,13 +8,15 @@ from typing import Any, cast
 
 import pytest
 
-from mesh.tests.support.models import Model, Steps, check_model, next_state
+from mesh.tests.support.models import Content, KeyedTotals, Model, Steps, check_model
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import StoreDamaged
+from meshfold_core.operators.layers import Rewrite
 from meshfold_core.operators.state_changes import Increment
-from meshfold_mesh.consumers.checkpoints import disk, saved_offset
+from meshfold_mesh.consumers.checkpoints import disk, records, round_schedule, saved_offset
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints, FailoverMarker
-from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, unframed
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch, unframed
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.durable import ProducerId, ReaderOffset
 from meshfold_mesh.durable.disk.committer import Committer
@@ -28,7 +30,6 @@ pytestmark = pytest.mark.slow
 
 TASK = TaskName("sums", "0")
 KEY = f"checkpoint of {TASK.text}"
-CHANGES_BYTES = 150
 SMALL_BYTES = 60
 
 
@@ -65,13 +66,11 @@ class RecordedOutputs:
 class DiskModel(Model):
     async def start(self) -> Steps:
         self.keys = NodeKeys.generate()
-        self.state: dict[str, bytes] = {}
+        self.content = Content()
         self.latest: list[OutputBatch] = []
         self.outbox: list[int] = []
         self.marker = FailoverMarker()
         self.number = 0
-        #: the number of the last snapshot
-        self.snapshot = 1
         await self.open()
         return {
             self.commit: 12,
@@ -91,6 +90,7 @@ class DiskModel(Model):
         self.outputs = RecordedOutputs()
         self.checkpoints = self.create(self.keys)
         await self.checkpoints.open()
+        self.task = KeyedTotals(self.checkpoints.state.parts.pieces)
         self.has_committed = False
         assert self.outputs.calls == ["open"]
         assert self.checkpoints.producer_id == ProducerId.of_task(TASK)
@@ -100,23 +100,23 @@ class DiskModel(Model):
         # This commit does not reach the disk.
         lost = [OutputBatch("durable", self.number + 1, 1, b"", b"", b"")]
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(self.checkpoints.commit({}, lost, self.checkpoints.producer_id, 1), 1)
+            await asyncio.wait_for(
+                self.checkpoints.commit({}, lost, self.checkpoints.producer_id, 1, Rewrite()), 1
+            )
         await self.store.close()
         await self.open()
 
     async def commit(self) -> None:
         checkpoints = self.checkpoints
-        parts, state = next_state(self.chance, self.state)
+        rewrite = checkpoints.next_rewrite()
+        parts, content = self.task.capture(self.chance, self.content, rewrite)
         number = self.number + 1
         routes = self.chance.sample(["durable", "latest", "live"], 2)
         payload = bytes(self.chance.choice([0, 0, 200]))
         outputs = [OutputBatch(route, number, 1, b"", payload, b"") for route in routes]
         self.outputs.calls.clear()
-        committing = checkpoints.commit(parts, outputs, checkpoints.producer_id, 1)
-        if checkpoints.wants_snapshot():
-            self.snapshot = number
-            await committing
-        elif self.maybe(0.8):
+        committing = checkpoints.commit(parts, outputs, checkpoints.producer_id, 1, rewrite)
+        if rewrite.ends or not self.number or self.maybe(0.8):
             await committing
         else:
             # The run is cancelled while the disk is full. The next one must start from its commit.
@@ -124,25 +124,26 @@ class DiskModel(Model):
             current.process.machine.disk_full_faults.append(self)
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(committing, 0.1)
-            assert (checkpoints.state.joined(), self.outputs.calls) == (self.state, [])
+            assert (KeyedTotals.content_of(checkpoints.state.parts), self.outputs.calls) == (self.content, [])
             current.process.machine.disk_full_faults.clear()
             await checkpoints.open()
             self.outputs.calls.remove("open")
         await checkpoints.send(outputs, checkpoints.producer_id)
         await checkpoints.wait_until_stored()
         assert self.outputs.calls == ["written", "forward", "wait"]
-        self.state = state
+        self.content = content
         self.number = number
         self.latest = [output for output in outputs if output.address == "latest"]
         self.outbox += [number] * ("durable" in routes)
         self.has_committed = True
 
     async def replace(self) -> None:
-        _, self.state = next_state(self.chance, {})
-        self.number = self.snapshot = self.number + 1
+        parts, self.content = KeyedTotals({}).capture(self.chance, Content(), Rewrite())
+        self.number += 1
         self.marker = FailoverMarker(token=self.number)
         self.latest = []
-        await self.checkpoints.replace(self.state, self.marker)
+        await self.checkpoints.replace(cast(Any, parts), self.marker)
+        self.task = KeyedTotals(self.checkpoints.state.parts.pieces)
 
     async def set_marker(self) -> None:
         self.marker = FailoverMarker(has_failover=True, token=self.number)
@@ -163,23 +164,22 @@ class DiskModel(Model):
         checkpoints = self.checkpoints
         checkpoints.check_invariants()
         state = checkpoints.state
-        assert (state.number, state.joined(), state.outputs) == (self.number, self.state, self.latest)
+        assert (state.number, state.outputs) == (self.number, self.latest)
+        assert KeyedTotals.content_of(state.parts) == self.content
         assert (checkpoints.marker, checkpoints.needs_new_incarnation) == (
             self.marker,
             not self.has_committed,
         )
         assert [row.number for row in await self.store.rows("outbox", 0, 2**30)] == self.outbox
         rows = await self.store.rows(KEY, 0, 2**30)
-        assert [(row.number, row.events) for row in rows] == [
-            (at, 0) for at in range(self.snapshot, self.number + 1)
-        ]
-        sizes = [len(row.frames) for row in rows]
-        assert checkpoints.wants_snapshot() == (not rows or sum(sizes[1:]) >= max(CHANGES_BYTES, sizes[0]))
-        assert not checkpoints.wants_snapshot({})
+        assert not rows or rows[0].number == state.first_position
+        assert sum(len(row.frames) for row in rows) < 25_000
 
 
 def test_checkpoints_on_disk_agree_with_a_dictionary(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk, "CHANGES_BYTES", CHANGES_BYTES)
+    monkeypatch.setattr(disk, "PAUSE_BYTES", 500)
+    monkeypatch.setattr(round_schedule, "BURST_BYTES", 300)
+    monkeypatch.setattr(records, "RECORD_BYTES", 700)
     monkeypatch.setattr(disk, "LOAD_BYTES", 100)
     check_model(DiskModel, histories=5, steps=80)
 
@@ -192,7 +192,7 @@ class SavedOffsetModel(Model):
         return {self.read: 4, self.evict: 1, self.commit: 4, self.crash_and_reopen: 1}
 
     async def crash_and_reopen(self) -> None:
-        self.saved = SavedOffset(self.state.joined())
+        self.saved = SavedOffset(self.state.parts)
         self.saved.committed()
         self.offset = (self.committed or ReaderOffset()).copy()
         if self.maybe(0.8):
@@ -210,7 +210,7 @@ class SavedOffsetModel(Model):
         whole = self.maybe(0.1)
         current = self.offset.without(self.offset.stream_offset, []) if self.maybe(0.5) else self.offset
         parts = self.saved.capture(offset and current, whole=whole)
-        sizes = [len(data) for data in unframed(self.state.joined().get("offset", b""))]
+        sizes = [len(data) for data in unframed(self.state.parts.get("offset", b""))]
         if whole or not offset or not self.committed or sizes[0] < max(SMALL_BYTES, sum(sizes[1:])):
             assert parts == SavedOffset.parts_of(offset)
         else:
@@ -219,7 +219,9 @@ class SavedOffsetModel(Model):
             for source, seen in offset.sources.items():
                 assert (source in part.data) == (seen != self.committed.sources.get(source))
         if self.maybe(0.9):
-            self.state.apply(self.state.change(0, self.state.number + 1, parts, []))
+            self.state.apply(
+                next(self.state.change(0, self.state.number + 1, parts, [], Rewrite()).records())
+            )
             self.saved.committed()
             self.committed = offset
 

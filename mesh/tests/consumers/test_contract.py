@@ -30,7 +30,8 @@ from mesh.tests.support.simulated_consumers import NUMBERS
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters
-from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord, ChangelogState
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
+from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.telemetry.metrics import render
 
@@ -202,9 +203,9 @@ async def test_rule_5_checkpoints_have_only_the_changes_and_are_rare_while_nothi
     sizes: list[int] = []
     apply = ChangelogState.apply
 
-    def measuring(state: ChangelogState, record: ChangelogRecord) -> bool:
+    def measuring(state: ChangelogState, record: ChangelogRecord, position: int = 0) -> bool:
         sizes.append(len(msgspec.msgpack.encode(record)))
-        return apply(state, record)
+        return apply(state, record, position)
 
     job.keys = 1000
     await job.start()

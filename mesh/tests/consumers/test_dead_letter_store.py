@@ -10,7 +10,8 @@ import pytest
 
 from mesh.tests.support.simulated_consumers import NUMBERS
 from meshfold.core import Event, Graph
-from meshfold_mesh.consumers.checkpoints.records import ChangelogState
+from meshfold_core.operators.layers import Rewrite
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 
 pytestmark = pytest.mark.slow
@@ -24,12 +25,12 @@ def events(count: int) -> list[Event[Any]]:
 
 
 def restored(state: ChangelogState) -> DeadLetters:
-    return DeadLetters([NUMBERS], state.joined(), None, lambda: 1234)
+    return DeadLetters([NUMBERS], state.parts, None, lambda: 1234)
 
 
 def checkpoint(state: ChangelogState, store: DeadLetters) -> int:
     """Return the bytes that are written."""
-    record = state.change(0, state.number + 1, store.save(whole=False), [])
+    (record,) = state.change(0, state.number + 1, store.save(whole=False), [], Rewrite()).records()
     assert state.apply(record)
     return len(msgspec.msgpack.encode(record))
 
@@ -85,5 +86,7 @@ def test_a_restored_store_equals_the_saved_one_and_its_size_follows_its_letters(
         assert again.find() == store.find() == again.find([event.id for event in some])
         assert list(again.redriven()) == list(store.redriven())
         assert all(again.description_of(letter) == SCHEMA for letter in again.find())
-        assert state.size_bytes <= 2 * (len(SCHEMA) + sum(letter.size_bytes for letter in store.find()))
+        assert state.parts.stored_bytes <= 2 * (
+            len(SCHEMA) + sum(letter.size_bytes for letter in store.find())
+        )
         store = chance.choice([store, again])

@@ -30,7 +30,7 @@ from meshfold.security import Capability
 from meshfold_mesh.consumers.checkpoints.records import LEASE_COMMITS, commits_between, next_number
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.consumers.failover import failover_supervisor
-from meshfold_mesh.consumers.failover.changelog import CHANGES_MAX
+from meshfold_mesh.consumers.failover.changelog import PAUSE_RECORDS
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol import limits
@@ -125,7 +125,7 @@ def test_the_commits_of_a_long_run_are_missed_and_stay_below_those_of_the_next_r
         number = next_number(number, token)
         assert (commits_between(previous, number), commits_between(number, previous)) == (1, 0)
         assert 1 <= commits_between(before, number) <= commits
-        marks = commits // CHANGES_MAX
+        marks = commits // PAUSE_RECORDS
         assert number < next_number(0, token + marks + 1)
 
 
@@ -294,7 +294,9 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
         hub.bridge.graph.publish(NUMBERS, 1)
         await until(lambda: totals and second.tasks()[0].counters.get("read"))
         changelog = checkpoints_of(first).changelog
-        assert await parts_of(a).store.routes.log.trim(vars(changelog)["_route"], changelog.snapshot_seq + 1)
+        assert await parts_of(a).store.routes.log.trim(
+            vars(changelog)["_route"], changelog.state.first_position + 1
+        )
         await first.close()
         hub.bridge.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) == 3 and second.tasks()[0].counters.get("lost_commits"))

@@ -24,9 +24,11 @@ from meshfold.core import (
 )
 from meshfold.core.errors import WiringError
 from meshfold_core.flow.mailbox import MailboxConfig
+from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.base.partition_key import Key
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
-from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord, ChangelogState
+from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord
 from meshfold_mesh.consumers.failover.roster import place
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.keys import Partitioner
@@ -54,7 +56,6 @@ class InMemory(Checkpoints):
     producer = b"producer"
     limit_bytes = 1 << 20
     input_bytes_max: Any = None
-    wants_snapshot: Any = None
     commit: Any = None
     send: Any = None
 
@@ -79,7 +80,7 @@ class Host:
 
     @property
     def parts(self) -> dict[str, bytes]:
-        return self.changelog.joined()
+        return dict(self.changelog.parts)
 
     def take_over(self) -> None:
         head = TaskHeader.of(self.spec, self.parts, self.clock.now()[0])
@@ -88,8 +89,11 @@ class Host:
     def commit(self, after_s: float = 0.0) -> None:
         self.clock.advance(after_s)
         self.graph.advance()
-        parts, outputs = self.graph.capture(None, whole=False)
-        assert self.changelog.apply(self.changelog.change(1, self.changelog.number + 1, parts, outputs))
+        parts, outputs = self.graph.capture(self.graph.task.save(Rewrite()), None, whole=False)
+        for record in self.changelog.change(
+            1, self.changelog.number + 1, parts, outputs, Rewrite()
+        ).records():
+            assert self.changelog.apply(record)
         self.graph.task.committed(outputs)
         producer_id = self.graph.producer_id
         for r, events in self.out.items():
@@ -112,12 +116,12 @@ def failover_pipeline(build: Build) -> TaskSpec:
 
 def test_a_record_after_a_later_claim_does_not_count() -> None:
     state = ChangelogState()
-    assert state.apply(ChangelogRecord("snapshot", 1, 1, {"a": b"1", "b": b"1"}))
+    assert state.apply(ChangelogRecord("commit", 1, 1, {"a": b"1", "b": b"1"}))
     assert state.apply(ChangelogRecord("claim", 2))
-    assert not state.apply(ChangelogRecord("snapshot", 1, 2, {"a": b"deposed"}))
-    assert state.apply(state.change(2, 2, {"a": b"1", "c": b"2"}, []))
-    assert not state.apply(ChangelogRecord("change", 2, 4, {"a": b"after a gap"}, after=3))
-    assert (state.parts, state.number, state.unreachable) == ({"a": b"1", "c": b"2"}, 2, 4)
+    assert not state.apply(ChangelogRecord("commit", 1, 2, {"a": b"deposed"}, after=1))
+    assert state.apply(next(state.change(2, 2, {"a": b"1", "c": b"2"}, [], Rewrite()).records()))
+    assert not state.apply(ChangelogRecord("commit", 2, 4, {"a": b"after a gap"}, after=3))
+    assert (dict(state.parts), state.number, state.unreachable) == ({"a": b"1", "c": b"2"}, 2, 4)
 
 
 @pytest.mark.parametrize("nodes", range(1, 8))
@@ -319,14 +323,14 @@ def test_invented_consumers_neither_fill_the_state_nor_evict_the_answers_of_othe
 
 
 def test_a_local_copy_makes_the_commits_after_a_gap_reachable() -> None:
-    first = ChangelogRecord("snapshot", 1, 1, {"sum": b"1"})
-    lost = ChangelogRecord("change", 1, 2, {"sum": b"2"}, after=1)
-    last = ChangelogRecord("change", 1, 3, {"count": b"3"}, after=2)
-    fenced = ChangelogRecord("change", 1, 4, {"sum": b"4"}, after=3)
+    first = ChangelogRecord("commit", 1, 1, {"sum": b"1"})
+    lost = ChangelogRecord("commit", 1, 2, {"sum": b"2"}, after=1)
+    last = ChangelogRecord("commit", 1, 3, {"count": b"3"}, after=2)
+    fenced = ChangelogRecord("commit", 1, 4, {"sum": b"4"}, after=3)
     stored, copy = ChangelogState(), ChangelogState()
     for record in (first, last, ChangelogRecord("claim", 2), fenced):
         stored.apply(record)
     for record in (first, lost):
         copy.apply(record)
     stored.fill_gap(copy)
-    assert (stored.number, stored.unreachable, stored.parts) == (3, 3, {"sum": b"2", "count": b"3"})
+    assert (stored.number, stored.unreachable, dict(stored.parts)) == (3, 3, {"sum": b"2", "count": b"3"})

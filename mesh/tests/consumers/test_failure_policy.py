@@ -275,11 +275,11 @@ async def test_a_tick_that_fails_while_a_checkpoint_begins_is_a_dead_letter_in_i
             raise mf.Rejected("cannot handle 0")
         return value
 
-    def capture_after_the_failure(changes: StateChanges, **options: Any) -> object:
+    def capture_after_the_failure(changes: StateChanges, *arguments: Any) -> object:
         if has_begun.is_set() and not may_fail.is_set():
             may_fail.set()
             time.sleep(0.1)
-        return capture(changes, **options)
+        return capture(changes, *arguments)
 
     monkeypatch.setattr(StateChanges, "capture", capture_after_the_failure)
     await job.start(chain((checking(failing), {"run": "thread"})))

@@ -17,8 +17,9 @@ from meshfold.core import Event, Rejected, Retry, Route, Schema, route
 from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.mesh import Handler, Node, Publisher
 from meshfold.testing import SimulatedMesh
+from meshfold_core.operators.layers import Rewrite
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
-from meshfold_mesh.consumers.checkpoints.records import ChangelogState
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
 
@@ -457,13 +458,13 @@ def test_the_checkpoint_of_an_offset_has_only_the_producers_that_have_moved() ->
     for number in range(600):
         current.touch(b"%24d" % number).add(6, 7)
         current.sources.pop(b"%24d" % (999 - number % 10), None)
-        record = state.change(0, number + 1, offset.capture(current, whole=False), [])
+        (record,) = state.change(0, number + 1, offset.capture(current, whole=False), [], Rewrite()).records()
         state.apply(record)
         offset.committed()
         sizes.append(len(msgspec.msgpack.encode(record)))
-    restored = SavedOffset(state.joined()).offset
+    restored = SavedOffset(state.parts).offset
     assert restored is not None and restored.encode() == current.encode()
-    assert sum(sizes[1:]) / len(sizes) < 300 and state.size_bytes < 3 * sizes[0]
+    assert sum(sizes[1:]) / len(sizes) < 300 and state.parts.stored_bytes < 3 * sizes[0]
 
 
 async def test_the_default_backoff_doubles_up_to_its_limit(mesh: SimulatedMesh) -> None:

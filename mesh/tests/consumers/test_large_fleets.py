@@ -16,7 +16,8 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.consumers.checkpoints.records import CHANGELOG_RECORD, ChangelogRecord, ChangelogState
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
+from meshfold_mesh.consumers.checkpoints.records import CHANGELOG_RECORD, ChangelogRecord
 from meshfold_mesh.durable import ProducerId, offset
 from meshfold_mesh.durable.entry import EntryHeader, fill_entries
 from meshfold_mesh.durable.options import ShareOptions
@@ -187,9 +188,9 @@ async def test_a_checkpoint_has_only_the_devices_that_have_changed(
     sizes: list[int] = []
     apply = ChangelogState.apply
 
-    def measure(state: ChangelogState, record: ChangelogRecord) -> bool:
+    def measure(state: ChangelogState, record: ChangelogRecord, position: int = 0) -> bool:
         sizes.append(len(CHANGELOG_RECORD.encode(record)))
-        return apply(state, record)
+        return apply(state, record, position)
 
     monkeypatch.setattr(ChangelogState, "apply", measure)
     for device in range(12):
@@ -198,3 +199,40 @@ async def test_a_checkpoint_has_only_the_devices_that_have_changed(
     # An offset has about 30 kB. Each of the three consumers may compact its increments once.
     assert len(sizes) >= 36
     assert sorted(sizes)[-4] < 3000
+
+
+async def test_the_offset_of_a_sink_grows_by_the_devices_that_have_moved(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    class Peer(NullSink):
+        def __init__(self) -> None:
+            self.values: list[int] = []
+            self.offset = b""
+            self.new_bytes: list[int] = []
+
+        async def open(self, setup: object) -> Any:
+            return self.offset
+
+        async def write(self, events: Sequence[mf.Event[Any]], offset: bytes) -> None:
+            self.new_bytes.append(len(offset.removeprefix(self.offset)))
+            self.values += (event.value for event in events)
+            self.offset = offset
+
+    mesh = simulated_mesh
+    plant, centre = await mesh.start("plant", "centre")
+    peer = Peer()
+    first = centre.sink("first", peer, of=LITRES)
+    fleet = Fleet(plant, 20)
+    await fleet.publish(range(200))
+    await mesh.advance(20)
+    peer.new_bytes.clear()
+    for device in range(12):
+        await fleet.publish([device])
+        await mesh.advance(2)
+    assert len(peer.offset) > 10_000 and len(peer.new_bytes) == 12 and sorted(peer.new_bytes)[-2] < 500
+    # A sink without a checkpoint has only the offset of the peer.
+    await first.close()
+    await fleet.publish([3, 100])
+    centre.sink("second", peer, of=LITRES)
+    await mesh.advance(20)
+    assert sorted(peer.values) == sorted(fleet.published[0])

@@ -74,7 +74,7 @@ async def test_commits_and_a_takeover_move_only_the_keys_that_have_changed(
     plant.mesh.kill("w1")
     await add_one_at_a_time(plant, 2)
     assert len(read_bytes) >= 20 and max(read_bytes) < 2000
-    # The new run writes a snapshot of its own, from which a node without any memory continues.
+    # The new run writes a round of its own, from which a node without any memory continues.
     await plant.mesh.advance(10)
     await add_one_at_a_time(plant, 2)
     plant.mesh.kill("w2")
@@ -98,7 +98,7 @@ async def test_a_state_that_takes_longer_to_restore_than_the_lease_lasts_is_take
 ) -> None:
     restore = StateChanges.restore
 
-    def slowly(changes: StateChanges, name: str, state: bytes) -> bool:
+    def slowly(changes: StateChanges, name: str, state: list[bytes]) -> bool:
         time.sleep(20)
         return restore(changes, name, state)
 

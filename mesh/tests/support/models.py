@@ -5,24 +5,39 @@ They use one simulated machine without a mesh, so waiting takes no time, and a d
 
 from __future__ import annotations
 
+import operator
 from abc import ABC, abstractmethod
 from asyncio import Future
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from random import Random
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from hypothesis import Phase, given, note, settings, strategies
 
-from meshfold_core.operators.state_changes import Increment
+from meshfold.core import Event, Graph, ManualClock, route, sum_
+from meshfold_core.operators.layers import Rewrite
+from meshfold_core.operators.state_changes import Increment, StateChanges
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
+from meshfold_mesh.consumers.checkpoints.stored_parts import StoredParts
 from meshfold_mesh.durable.disk.local_store import LocalStore
 from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_testing.simulation import Simulation
 
 #: Each step, with its relative frequency.
 Steps: TypeAlias = Mapping[Callable[[], Awaitable[object]], int]
+
+_NUMBERS = route("plant/in/numbers", int)
+_TOTALS = route("plant/out/totals", int)
+_KEYS = [f"a key with the number {number}" for number in range(60)]
+
+
+class Content(NamedTuple):
+    """What a checkpoint of `KeyedTotals` contains."""
+
+    totals: Mapping[str, int] = {}
+    others: Mapping[str, bytes] = {}
 
 
 class Model(ABC):
@@ -86,13 +101,43 @@ class CountingStore(LocalStore):
         return super().write(rows, values)
 
 
-def next_state(chance: Random, state: Mapping[str, bytes]) -> tuple[SavedParts, dict[str, bytes]]:
-    """Draw the parts of the next checkpoint. Return them, and the state that results."""
-    parts: dict[str, bytes | Increment] = {}
-    result = {}
-    for name in chance.sample("abc", chance.choice([1, 2, 3, 3])):
-        data = chance.choice([b"", b"x", b"yy", b"zzzzz"])
-        grows = name in state and chance.random() < 0.5
-        parts[name] = Increment(data) if grows else data
-        result[name] = state[name] + data if grows else data
-    return parts, result
+class KeyedTotals:
+    """The parts of a task with a native and a Python total for each key, and small ones that come and go."""
+
+    def __init__(self, saved: Mapping[str, Sequence[bytes]]) -> None:
+        self._graph = graph = Graph(clock=ManualClock(0), producer=bytes(8))
+        self._results: list[Event[int]] = []
+        graph.pipe(_NUMBERS).scan(sum_()).into(_TOTALS, name="native")
+        graph.pipe(_NUMBERS).scan(operator.add, 0).into(_TOTALS, name="python")
+        graph.observe(_TOTALS, self._results.append)
+        self._changes = StateChanges(graph)
+        self._others = {name: b"".join(pieces) for name, pieces in saved.items() if name in "abc"}
+        for name in saved.keys() - self._others.keys():
+            assert self._changes.restore(name, saved[name])
+
+    def capture(self, chance: Random, content: Content, rewrite: Rewrite) -> tuple[SavedParts, Content]:
+        """Change some keys. Return the parts of the next checkpoint, and what it contains."""
+        totals = dict(content.totals)
+        for key in chance.sample(_KEYS, chance.choice([0, 1, 2, 8])):
+            number = chance.randrange(1, 1000)
+            self._graph.publish(_NUMBERS, number, key=key)
+            totals[key] = totals.get(key, 0) + number
+        parts = self._changes.capture(rewrite)
+        others = {}
+        for name in chance.sample("abc", chance.choice([1, 2, 3, 3])):
+            data = chance.choice([b"", b"x", b"yy", b"zzzzz"])
+            grows = name in self._others and not rewrite.begins and chance.random() < 0.5
+            others[name] = self._others[name] + data if grows else data
+            parts[name] = Increment(data, len(others[name])) if grows else data
+        self._others = others
+        return parts, Content(totals, others)
+
+    @classmethod
+    def content_of(cls, parts: StoredParts) -> Content:
+        """Restore a checkpoint, and read its totals."""
+        task = cls(parts.pieces)
+        for key in _KEYS:
+            task._graph.publish(_NUMBERS, 0, key=key)
+        totals = [(event.key or "", event.value) for event in task._results if event.value]
+        assert totals[::2] == totals[1::2]
+        return Content(dict(totals), task._others)

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import meshfold as mf
 from mesh.tests.support.lossy_readers import lossy_readers
+from mesh.tests.support.small_checkpoints import small_checkpoints
 from meshfold.actors import Effects
 from meshfold.testing import Fault as Outage
 from meshfold.testing import SimulatedMesh, SimulatedSource, simulate
@@ -76,7 +77,8 @@ def run_in_mesh(plan: Plan) -> Outcome:
         with lossy_readers(run.without_hidden):
             return await run.run()
 
-    return simulate(scenario, seed=plan.seed, rules=_rules(plan), grace=GRACE)
+    with small_checkpoints(plan.seed):
+        return simulate(scenario, seed=plan.seed, rules=_rules(plan), grace=GRACE)
 
 
 def _rules(plan: Plan) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from mesh.tests.support.small_checkpoints import small_checkpoints
 from testing.tests.life.actions.table import ACTIONS
 from testing.tests.life.known_failures import KNOWN_FAILURES, remaining_actions
 from testing.tests.life.plan import Plan, draw_plan, plan_of
@@ -39,7 +40,8 @@ class Life:
         return " ".join([COMMAND, f"--seed {self.seed}", *options])
 
     def run(self) -> Outcome:
-        return live(self.plan)
+        with small_checkpoints(self.seed):
+            return live(self.plan)
 
     def as_expected(self, outcome: Outcome) -> bool:
         if self.known is None:

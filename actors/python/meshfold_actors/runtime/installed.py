@@ -261,7 +261,9 @@ class InstalledActor(Background):
                 own = len(saved.stages) - len(folds)
                 for fold, data in zip(folds, saved.stages[own:], strict=True):
                     fold.load(data)
-                return load_operator(self._host.graph, self.number, saved.stages[:own], {})
+                return load_operator(
+                    self._host.graph, self.number, [[data] for data in saved.stages[:own]], {}
+                )
             if not saved.waiting:
                 return None
         except WiringError as error:

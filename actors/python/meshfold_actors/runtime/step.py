@@ -17,7 +17,7 @@ from meshfold_actors.report import NetworkEvent
 from meshfold_actors.tick import Failed, Tick
 from meshfold_core.errors import QueueFull, WiringError, WouldBlock
 from meshfold_core.kernel.kernel import hooks_of
-from meshfold_core.operators.layers import as_layer, layers_in
+from meshfold_core.operators.layers import Piece, Rewrite, as_layer, layers_in
 from meshfold_core.operators.stage import Fold
 from meshfold_core.payloads.background import BackgroundFetches
 from meshfold_native import StepBase, fail_step, in_turn, wall_ns
@@ -312,6 +312,7 @@ class Checkpointed(Fold):
     def __init__(self, step: ActorStep) -> None:
         self._of = step
         self._at_savepoint: Memory | None = None
+        self._size_bytes = 0
 
     def __call__(self) -> None:
         """It is in no stage, so the engine never calls it."""
@@ -328,14 +329,21 @@ class Checkpointed(Fold):
             self._of.memory = self._at_savepoint
         self._at_savepoint = None
 
-    def save(self, *, whole: bool = True) -> bytes:
+    def rewrite(self, rewrite: Rewrite) -> None:
         """Each layer has the whole state."""
-        return as_layer(self._of.memory.save(self._of.name))
 
-    def load(self, data: bytes) -> None:
+    def settle(self) -> int:
+        return self._size_bytes
+
+    def save(self, *, whole: bool = True) -> bytes:
+        layer = as_layer(self._of.memory.save(self._of.name))
+        self._size_bytes = len(layer)
+        return layer
+
+    def load(self, *pieces: Piece) -> None:
         name = self._of.name
         try:
-            last = layers_in(data)[-1]
+            last = layers_in(*pieces)[-1]
         except ValueError as error:
             raise WiringError(f"not a saved state of {name}: {error}", item="state") from None
         self._of.memory = self._of.memory.loaded(bytes(last), name)

@@ -17,7 +17,7 @@ import msgspec
 
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.operators.actor_shape import ActorShape
-from meshfold_core.operators.layers import as_layer, layers_in
+from meshfold_core.operators.layers import Piece, as_layer, layers_in
 from meshfold_core.operators.operator import (
     Background,
     Installed,
@@ -36,12 +36,12 @@ __all__ = (
     "STATE_PARTS",
     "GraphState",
     "capture_state",
+    "first_layer",
     "is_empty_actor",
     "named_operators",
     "numbered",
     "restore_layers",
     "restore_state",
-    "whole_layer",
     "wiring_of",
 )
 
@@ -64,7 +64,7 @@ def capture_state(graph: GraphBase) -> GraphState:
 
     rows = checkpoint_rows(graph, functions, set())
     named = zip(numbered(row[1] for row in rows), rows, strict=True)
-    return {name: whole_layer(parts[:-2], parts[-2:]) for name, (_, _, parts) in named if any(parts[:-2])}
+    return {name: first_layer(parts[:-2], parts[-2:]) for name, (_, _, parts) in named if any(parts[:-2])}
 
 
 def wiring_of(graph: GraphBase, number: int, note: object, *, is_final: bool = False) -> list[bytes]:
@@ -79,8 +79,8 @@ def wiring_of(graph: GraphBase, number: int, note: object, *, is_final: bool = F
     return [saved_routes_of(graph, note), _SHAPES.encode(shape)]
 
 
-def whole_layer(parts: list[bytes], wiring: list[bytes]) -> bytes:
-    """Return the first layer of an operator's state. Later ones have only the parts."""
+def first_layer(parts: list[bytes], wiring: list[bytes]) -> bytes:
+    """Return a layer with which an operator's state may begin. The others have only the parts."""
     return as_layer(STATE_PARTS.encode([*parts, *wiring]))
 
 
@@ -96,19 +96,24 @@ def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
     installed = named_operators(graph)
     for name, data in state.items():
         if name in installed:
-            restore_layers(graph, name, installed[name].id, data)
+            restore_layers(graph, name, installed[name].id, [data])
     return [name for name, data in state.items() if name not in installed and not _is_empty(data)]
 
 
-def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bool:
+def restore_layers(graph: GraphBase, name: str, number: int, state: Sequence[Piece]) -> bool:
     """Restore one operator, and return whether its state was saved with the same wiring.
 
     Raises the same errors as `restore_state`.
     """
     try:
-        first, *later = (STATE_PARTS.decode(layer) for layer in layers_in(state))
-        *whole, routes, saved_shapes = first
-        parts = [b"".join(layers) for layers in zip(whole, *later, strict=True)]
+        first, *later = layers_in(*state)
+        *own, routes, saved_shapes = STATE_PARTS.decode(first)
+        parts: list[list[Piece]] = [[part] for part in own]
+        for layer in map(STATE_PARTS.decode, later):
+            has_wiring = len(layer) == len(parts) + 2
+            for pieces, part in zip(parts, layer[:-2] if has_wiring else layer, strict=True):
+                if part:
+                    pieces.append(part)
         shapes = _SHAPES.decode(saved_shapes)
     except (ValueError, msgspec.MsgspecError) as error:
         raise WiringError(f"the saved state of {name} cannot be read: {error}", item=name) from None
@@ -125,7 +130,7 @@ def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bo
             )
         elif present := _shapes(note, len(folds_of(graph, number))):
             parts = realigned(name, parts, shapes, present)
-        restore_operator(graph, number, [*parts, bytes(routes)])
+        restore_operator(graph, number, parts, bytes(routes))
     except MeshfoldError:
         if isinstance(shapes, ActorShape) and shapes.is_empty:
             return False

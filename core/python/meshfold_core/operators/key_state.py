@@ -20,6 +20,7 @@ from typing import Any, Final, Generic, Self, TypeAlias, TypeVar
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Instant, instant_ns
 from meshfold_core.errors import WiringError
+from meshfold_core.operators.layers import Piece
 from meshfold_core.operators.stage import Fold, Stateful, working_copy
 from meshfold_native import describe_key, refuse_coroutine, split_key
 
@@ -142,9 +143,9 @@ class Process(Fold):
         """Return the same functions without states."""
         return type(self)(self._step, self._initial, self._on_timer, self._expire_ns)
 
-    def load(self, data: bytes) -> None:
+    def load(self, *pieces: Piece) -> None:
         """See `Fold.load`."""
-        super().load(data)
+        super().load(*pieces)
         self._retries.clear()
 
     def savepoint(self, raised: dict[str, BaseException | None]) -> None:

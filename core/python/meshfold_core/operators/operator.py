@@ -12,6 +12,7 @@ from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.kernel.edge import Edge, EdgeNote, sum_counters
+from meshfold_core.operators.layers import Piece
 from meshfold_core.operators.stage import Fold
 from meshfold_native import (
     EdgeCounters,
@@ -263,7 +264,7 @@ class Operator(Edge):
         :raises SchemaMismatch: if the schema of an input has changed in a way that needs a mapper;
             the state is unchanged
         """
-        restore_operator(self._graph, self._edge, state)
+        restore_operator(self._graph, self._edge, [[part] for part in state[:-1]], b"".join(state[-1:]))
 
 
 def folds_of(graph: GraphBase, number: int) -> list[Fold]:
@@ -281,8 +282,10 @@ def saved_routes_of(graph: GraphBase, installed: object) -> bytes:
     return save_routes(graph, installed.routes if isinstance(installed, Installed) else ())
 
 
-def restore_operator(graph: GraphBase, number: int, state: Sequence[bytes]) -> None:
-    """Restore the state of an operator: that of its stages, that of its functions, and `saved_routes_of`.
+def restore_operator(
+    graph: GraphBase, number: int, state: Sequence[Sequence[Piece]], saved_routes: bytes
+) -> None:
+    """Restore an operator from the layers of its stages and of its functions, and from `saved_routes_of`.
 
     Saved values are converted to the current schemas. After an error the state is unchanged.
 
@@ -293,16 +296,16 @@ def restore_operator(graph: GraphBase, number: int, state: Sequence[bytes]) -> N
 
     installed = notes(graph).get(number)
     routes = {}
-    if isinstance(installed, Installed) and state:
+    if isinstance(installed, Installed) and (state or saved_routes):
         spec = installed.spec
         inputs = {row["route"] for row in spec["inputs"]}
-        routes = successors(spec["name"], state[-1], installed.routes, inputs)
+        routes = successors(spec["name"], saved_routes, installed.routes, inputs)
     folds = folds_of(graph, number)
-    own = max(len(state) - 1 - len(folds), 0)
+    own = max(len(state) - len(folds), 0)
     before = [fold.save() for fold in folds]
     try:
-        for fold, data in zip(folds, state[own:-1], strict=False):
-            fold.load(data)
+        for fold, pieces in zip(folds, state[own:], strict=False):
+            fold.load(*pieces)
         load_operator(graph, number, list(state[:own]), routes)
     except MeshfoldError:
         for fold, data in zip(folds, before, strict=True):

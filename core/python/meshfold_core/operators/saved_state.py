@@ -31,7 +31,7 @@ from meshfold_core.operators.record_classes import (
 )
 from meshfold_core.record_codec import Codec
 
-__all__ = ("load_state", "save_state")
+__all__ = ("load_state", "save_keyed_states", "save_state")
 
 #: First byte of every saved state. Neither MessagePack nor UTF-8 text begins with it.
 _MARK: Final = b"\xc1"
@@ -100,6 +100,25 @@ def save_state(value: Any, own: type) -> bytes:
         return _MARK + _VALUE.encode(_parts(value, own))
     except RecursionError:
         raise TypeError("it contains itself") from None
+
+
+def save_keyed_states(
+    removed: list[str | None] | None, states: Mapping[str | None, Any], own: type, *, begins_round: bool
+) -> tuple[bytes, dict[str | None, int]]:
+    """Return `save_state` of the other arguments as a tuple, and the bytes of each key in it.
+
+    It raises the errors of `save_state`.
+    """
+    rows: list[object] = ["dict"]
+    sizes: dict[str | None, int] = {}
+    try:
+        for key, state in states.items():
+            data = _VALUE.encode(_parts(state, own))
+            rows += key, msgspec.Raw(data)
+            sizes[key] = len(key or "") + 1 + len(data)
+    except RecursionError:
+        raise TypeError("it contains itself") from None
+    return _MARK + _VALUE.encode(["tuple", _parts(removed, own), rows, *[True] * begins_round]), sizes
 
 
 def load_state(data: bytes, own: type) -> Any:

@@ -24,6 +24,8 @@ __all__ = ("Savepoints", "StepFailure", "StepOutcome")
 
 #: The exceptions that the engine keeps of one step.
 _EXCEPTIONS_MAX: Final = 1024
+#: A window stage pauses after this many results in one step, and continues with the timers of the next.
+STEP_RESULTS: Final = 16_384
 
 
 class StepFailure(NamedTuple):
@@ -74,7 +76,7 @@ class Savepoints:
         self._folds = [call for call in calls if isinstance(call, Fold)]
         #: the failures that have happened outside of steps, and so were not undone. The caller removes them
         self.stray: list[StepFailure] = []
-        supervise(graph, list(exempt), hooks.announce_change)
+        supervise(graph, list(exempt), STEP_RESULTS, hooks.announce_change)
 
     def attempt(self, action: Callable[[], object], results: int = 0) -> StepOutcome:
         """Run a step. If it has failures or a pending payload, call `keep` or `roll_back` next.

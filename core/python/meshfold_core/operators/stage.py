@@ -13,7 +13,7 @@ import typing_extensions
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.expressions import Aggregate, Expr
-from meshfold_core.operators.layers import as_layer, layers_in
+from meshfold_core.operators.layers import Piece, Rewrite, as_layer, layers_in
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
@@ -192,6 +192,13 @@ class Fold(ABC):
         self._changed: dict[str | None, None] | None = None
         #: since the savepoint, if there is one: the earlier state of each key that has changed
         self._undo: dict[str | None, Any] | None = None
+        #: the saved size of each key as of `settle`, their sum, and the sizes in the last layer
+        self._sizes: dict[str | None, int] = {}
+        self._size_bytes = 0
+        self._layer_sizes: dict[str | None, int] | None = None
+        #: the keys that the present round has yet to rewrite, and whether it begins with the next layer
+        self._unwritten: list[str | None] = []
+        self._begins_round = False
         self.__qualname__ = getattr(step, "__qualname__", type(step).__name__)
 
     def fresh(self) -> Self:
@@ -236,16 +243,47 @@ class Fold(ABC):
                 self._states[key] = state
         self._undo = None
 
-    def settle(self) -> None:
-        """Mark the state as saved, so that the next layer of changes starts here."""
+    def rewrite(self, rewrite: Rewrite) -> None:
+        """Add the next keys of a round to the changes."""
+        if (changed := self._changed) is None:
+            self._unwritten = []
+            return
+        if rewrite.begins:
+            self._unwritten = list(self._states)
+            self._begins_round = True
+        while self._unwritten and rewrite.spent_bytes < rewrite.budget_bytes:
+            key = self._unwritten.pop()
+            is_needed = key in self._states and key not in changed
+            rewrite.spent_bytes += self._sizes[key] if is_needed else 1
+            if is_needed:
+                changed[key] = None
+        rewrite.has_keys_left |= bool(self._unwritten)
+
+    def settle(self) -> int:
+        """Mark the state as saved, so that the next layer of changes starts here. Return its whole size.
+
+        It raises the errors of `save`.
+        """
+        if self._layer_sizes is None:
+            self.save(whole=False)
+        sizes = self._layer_sizes or {}
+        if self._changed is None:
+            self._sizes, self._size_bytes = {}, 0
+        for key in self._changed or ():
+            self._size_bytes -= self._sizes.pop(key, 0)
+        self._size_bytes += sum(size - self._sizes.get(key, 0) for key, size in sizes.items())
+        self._sizes |= sizes
         self._changed = {}
+        self._layer_sizes = None
+        self._begins_round = False
+        return self._size_bytes
 
     def save(self, *, whole: bool = True) -> bytes:
         """Return a layer of the state: all of it, or the keys that have changed since `settle`.
 
         :raises WiringError: if the state contains a value that could not be restored
         """
-        from meshfold_core.operators.saved_state import save_state
+        from meshfold_core.operators.saved_state import save_keyed_states
 
         states = self._states
         removed = None
@@ -253,7 +291,9 @@ class Fold(ABC):
             removed = [key for key in self._changed if key not in states]
             states = {key: states[key] for key in self._changed if key in states}
         try:
-            return as_layer(save_state((removed, states), self._type))
+            data, self._layer_sizes = save_keyed_states(
+                removed, states, self._type, begins_round=self._begins_round
+            )
         except TypeError as error:
             raise WiringError(
                 f"the state of {self.__qualname__} cannot be saved: {error}",
@@ -261,8 +301,9 @@ class Fold(ABC):
                 " dicts or sets of them",
                 item="state",
             ) from None
+        return as_layer(data)
 
-    def load(self, data: bytes) -> None:
+    def load(self, *pieces: Piece) -> None:
         """Replace the state by that of some layers.
 
         :raises WiringError: if the bytes are not a saved state of this function; the state is unchanged
@@ -270,12 +311,18 @@ class Fold(ABC):
         from meshfold_core.operators.saved_state import load_state
 
         states: dict[str | None, Any] = {}
+        unwritten: dict[str | None, None] = {}
         try:
-            for layer in layers_in(data):
-                removed, changed = load_state(bytes(layer), self._type)
+            for layer in layers_in(*pieces):
+                removed, changed, *begins_round = load_state(bytes(layer), self._type)
+                if begins_round:
+                    unwritten = dict.fromkeys(states)
                 for key in list(states) if removed is None else removed:
                     states.pop(key, None)
+                    unwritten.pop(key, None)
                 states |= changed
+                for key in changed if unwritten else ():
+                    unwritten.pop(key, None)
         except (ValueError, TypeError) as error:
             raise WiringError(
                 f"not a saved state of {self.__qualname__}: {error}",
@@ -283,7 +330,8 @@ class Fold(ABC):
                 item="state",
             ) from None
         self._states = states
-        self._changed = None
+        self._unwritten = list(unwritten)
+        self._changed = self._layer_sizes = None
 
 
 class Scan(Fold):

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from meshfold_core.errors import WiringError
 
 if TYPE_CHECKING:
+    from meshfold_core.operators.layers import Piece
     from meshfold_core.operators.operator import Installed
 
 __all__ = ("realigned", "shapes_of")
@@ -54,7 +55,9 @@ def _matters(setting: str) -> bool:
     return setting not in ("since", "filters") and not setting.endswith("_max")
 
 
-def realigned(name: str, parts: Sequence[bytes], saved: Sequence[str], present: Sequence[str]) -> list[bytes]:
+def realigned(
+    name: str, parts: Sequence[list[Piece]], saved: Sequence[str], present: Sequence[str]
+) -> list[list[Piece]]:
     """Return the saved parts of a state in the places that they have now.
 
     :param saved: the shapes that the operator had, and `present` those that it has
@@ -70,7 +73,7 @@ def realigned(name: str, parts: Sequence[bytes], saved: Sequence[str], present: 
             item=name,
         )
     states = (part for part, shape in zip(parts, saved, strict=False) if shape)
-    return [next(states, b"") if shape else b"" for shape in present]
+    return [next(states, []) if shape else [] for shape in present]
 
 
 def _describe_change(before: Sequence[str], now: Sequence[str]) -> str:

@@ -7,26 +7,26 @@ Invariants:
 
 - All layers of a state have the same stages, routes and schemas. If any of these changes, a full state is
   saved.
-- Every result of `capture` must be stored, or else the next capture must be full.
+- Every result of `capture` must be stored, unless `forget` is called.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from meshfold_core.operators.graph_state import (
     STATE_PARTS,
+    first_layer,
     is_empty_actor,
     named_operators,
     numbered,
     restore_layers,
-    whole_layer,
     wiring_of,
 )
-from meshfold_core.operators.layers import as_layer
+from meshfold_core.operators.layers import Piece, Rewrite, as_layer
 from meshfold_core.operators.operator import folds_of
-from meshfold_native import checkpoint_rows, notes, settle_operator
+from meshfold_native import checkpoint_rows, notes, rewrite_operator, save_operator, settle_operator
 
 if TYPE_CHECKING:
     from meshfold_native import GraphBase
@@ -38,6 +38,8 @@ class Increment(NamedTuple):
     """Bytes to append to a saved state. They are empty if it has not changed."""
 
     data: bytes
+    #: the size that the state would have if it were written whole, if that is known
+    size_bytes: int | None = None
 
 
 class _Saved(NamedTuple):
@@ -45,7 +47,9 @@ class _Saved(NamedTuple):
 
     name: str
     #: the last layer of changes of each stage and function, if there is one
-    last: list[bytes]
+    last: Sequence[bytes] = ()
+    #: a whole state that has yet to replace the saved one
+    replacement: bytes = b""
 
 
 class StateChanges:
@@ -58,29 +62,40 @@ class StateChanges:
         #: the names of the actors whose state was empty at the last `capture`
         self.empty_actors: list[str] = []
 
-    def restore(self, name: str, state: bytes) -> bool:
+    def restore(self, name: str, state: Sequence[Piece]) -> bool:
         """Restore an operator, or return False if none has this name.
 
         Raises the same errors as `restore_state`.
         """
-        info = named_operators(self._graph).get(name)
-        if info is None:
+        graph = self._graph
+        if (info := named_operators(graph).get(name)) is None:
             return False
-        if restore_layers(self._graph, name, info.id, state):
-            self._settle(info.id, name, [])
+        has_same_wiring = restore_layers(graph, name, info.id, state)
+        self._settle(info.id, is_whole=True)
+        replacement = b""
+        if not has_same_wiring:
+            # That takes as long as the restore, so it must not be left to a checkpoint.
+            parts = [*save_operator(graph, info.id), *(fold.save() for fold in folds_of(graph, info.id))]
+            if not any(parts):
+                return True
+            replacement = first_layer(parts, wiring_of(graph, info.id, notes(graph).get(info.id)))
+        self._saved[info.id] = _Saved(name, replacement=replacement)
         return True
 
-    def capture(self, *, whole: bool, check: Callable[[], object] = int) -> dict[str, bytes | Increment]:
+    def forget(self) -> None:
+        """Have the next `capture` return no increments."""
+        self._saved = {}
+
+    def capture(self, rewrite: Rewrite, check: Callable[[], object] = int) -> dict[str, bytes | Increment]:
         """Return the state of each operator that has one, or what to append to it.
 
         Raises the same errors as `capture_state`.
 
-        :param whole: return no increments
         :param check: called at that moment, for each operator, while no actor can complete a tick. If it
             raises, nothing is captured
         """
         graph = self._graph
-        continued = {} if whole else self._saved
+        continued = self._saved
         installed = notes(graph)
         empty: set[int] = set()
 
@@ -90,6 +105,8 @@ class StateChanges:
                 empty.add(number)
             return [fold.save(whole=number not in continued) for fold in folds_of(graph, number)]
 
+        for number in continued if rewrite.round != "none" else ():
+            self._rewrite(number, rewrite)
         rows = checkpoint_rows(graph, functions, set(continued))
         self._saved = {}
         states: dict[str, bytes | Increment] = {}
@@ -97,27 +114,40 @@ class StateChanges:
         for name, (number, _, parts) in zip(numbered(row[1] for row in rows), rows, strict=True):
             if number in empty:
                 self.empty_actors.append(name)
-            if (saved := continued.get(number)) is None:
-                if any(parts):
-                    states[name] = whole_layer(parts, wiring_of(graph, number, installed.get(number)))
-                    self._settle(number, name, [])
-            elif saved.name == name:
-                states[name] = _increment(parts, saved.last)
-                self._settle(number, name, parts)
-            else:
+            saved = continued.get(number)
+            if saved is not None and saved.name != name:
                 # An operator with the same name was closed, and this one has taken its place.
-                return self.capture(whole=True, check=check)
+                self.forget()
+                return self.capture(rewrite, check)
+            if saved is None and not any(parts):
+                continue
+            if saved is None or rewrite.begins:
+                layer = first_layer(parts, wiring_of(graph, number, installed.get(number)))
+            else:
+                layer = _changed_parts(parts, saved.last)
+            size_bytes = self._settle(number, is_whole=False)
+            if saved is None or saved.replacement:
+                states[name] = layer if saved is None else saved.replacement + layer
+            else:
+                states[name] = Increment(layer, size_bytes)
+            self._saved[number] = _Saved(name, () if saved is None else parts)
         return states
 
-    def _settle(self, number: int, name: str, last: list[bytes]) -> None:
-        settle_operator(self._graph, number)
+    def _rewrite(self, number: int, rewrite: Rewrite) -> None:
+        before_bytes = rewrite.left_bytes
+        left_bytes, is_finished = rewrite_operator(self._graph, number, rewrite.begins, before_bytes)
+        rewrite.spent_bytes += before_bytes - left_bytes
+        rewrite.has_keys_left |= not is_finished
         for fold in folds_of(self._graph, number):
-            fold.settle()
-        self._saved[number] = _Saved(name, last)
+            fold.rewrite(rewrite)
+
+    def _settle(self, number: int, *, is_whole: bool) -> int:
+        folds_bytes = sum(fold.settle() for fold in folds_of(self._graph, number))
+        return settle_operator(self._graph, number, is_whole) + folds_bytes
 
 
-def _increment(parts: list[bytes], last: list[bytes]) -> Increment:
-    """A layer that equals the one before it would change nothing, so it is omitted."""
+def _changed_parts(parts: list[bytes], last: Sequence[bytes]) -> bytes:
+    """Return the next layer. A part that equals the one before it would change nothing, so it is omitted."""
     if last:
         parts = [b"" if part == before else part for part, before in zip(parts, last, strict=True)]
-    return Increment(as_layer(STATE_PARTS.encode(parts)) if any(parts) else b"")
+    return as_layer(STATE_PARTS.encode(parts)) if any(parts) else b""

@@ -258,7 +258,7 @@ class Sink(Protocol):
 
         Storing the offset in the same transaction makes the write exactly-once. With failover, a node that
         has lost its lease may still make a call, so fail if the stored offset differs from the last one that
-        you saw.
+        you saw. A large offset usually begins with the one before it, so it is enough to append the rest.
 
         :raises Rejected: if an event can never be written. The node bisects the batch and retries, and
             dead-letters each event that is rejected on its own

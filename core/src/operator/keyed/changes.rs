@@ -3,6 +3,8 @@
 //! Invariants
 //! - The entries that have had an item since the table was settled are the newest ones, so no list of them is needed.
 //! - The lists of changes name only keys that were settled. A table that is never settled keeps none.
+//! - A round goes from the newest entry to the oldest. All entries that are newer than its next one are in its layers, so
+//!   a rewritten entry is older than all that its layers have had before, and they alone restore the order.
 
 use std::hash::BuildHasher;
 
@@ -10,9 +12,10 @@ use hashbrown::HashTable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, Key, Keyed, Lost};
+use super::{Entry, Key, Keyed, Lost, NONE};
 use crate::format_level::FormatLevel;
-use crate::operator::{BuildError, Extent, Table, load, save};
+use crate::operator::{BuildError, Extent, Rewrite, Table};
+use crate::operator::{load_extended, save, save_extended, saved_size};
 
 /// What has happened to an entry since its table was settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,6 +37,34 @@ pub(super) struct Changes {
     pub(super) are_known: bool,
     pub(super) altered: Vec<Key>,
     pub(super) removed: Vec<Key>,
+}
+
+/// How far the present round has come.
+#[derive(Clone, Debug)]
+pub(super) struct Round {
+    /// The place of the next entry to rewrite.
+    pub(super) next: usize,
+    /// The keys that the next layer rewrites, and whether the round begins with it.
+    keys: Vec<Key>,
+    begins: bool,
+}
+
+impl Default for Round {
+    fn default() -> Self {
+        Self {
+            next: NONE,
+            keys: Vec::new(),
+            begins: false,
+        }
+    }
+}
+
+/// Follows a layer in a round.
+#[derive(Serialize, Deserialize)]
+struct Rewritten<Row> {
+    /// Newest first.
+    rows: Vec<Row>,
+    next: Option<Key>,
 }
 
 /// The part of a layer. A row is an entry, or a reference to one.
@@ -107,6 +138,22 @@ impl<S: Clone> Keyed<S> {
         }
         self.evicted = layer.evicted;
     }
+
+    fn apply_rewritten(&mut self, rewritten: Rewritten<Entry<S>>) {
+        for saved in rewritten.rows {
+            if let Some(entry) = self.get_mut(&saved.key) {
+                (entry.mark, entry.state) = (saved.mark, saved.state);
+                continue;
+            }
+            self.shares.party = saved.party;
+            let place = self.add(saved.key, saved.state, saved.mark);
+            self.unlink(place);
+            self.join(place, self.oldest);
+            self.join(NONE, place);
+        }
+        let place_of = |key| self.place(&key).unwrap_or(self.newest);
+        self.round.next = rewritten.next.map_or(NONE, place_of);
+    }
 }
 
 impl<S: Clone + Serialize + DeserializeOwned> Table for Keyed<S> {
@@ -132,14 +179,29 @@ impl<S: Clone + Serialize + DeserializeOwned> Table for Keyed<S> {
         layer.touched.reverse();
         layer.removed.clone_from(&self.changes.removed);
         layer.returned.clone_from(&self.lost.returned);
-        layer.lost = self.lost.hashes_after(self.lost.settled);
-        save(&layer)
+        let settled = if self.round.begins {
+            0
+        } else {
+            self.lost.settled
+        };
+        layer.lost = self.lost.hashes_after(settled);
+        let rewritten = Rewritten {
+            rows: (self.round.keys.iter().filter_map(|key| self.get(key))).collect(),
+            next: self.entries.get(self.round.next).map(|it| it.key.clone()),
+        };
+        let is_in_round = rewritten.next.is_some() || !rewritten.rows.is_empty();
+        save_extended(&layer, is_in_round.then_some(&rewritten))
     }
 
     fn load(&mut self, layers: &[&[u8]]) -> Result<(), BuildError> {
         let mut loaded = Self::new(self.max);
         for layer in layers {
-            loaded.apply(load(layer)?);
+            let (layer, rewritten) = load_extended(layer)?;
+            loaded.round.next = NONE;
+            loaded.apply(layer);
+            if let Some(rewritten) = rewritten {
+                loaded.apply_rewritten(rewritten);
+            }
         }
         if loaded.len() > self.max {
             return Err(BuildError(format!(
@@ -152,7 +214,27 @@ impl<S: Clone + Serialize + DeserializeOwned> Table for Keyed<S> {
         Ok(())
     }
 
-    fn settle(&mut self) {
+    fn rewrite(&mut self, rewrite: &mut Rewrite) {
+        if !self.changes.are_known {
+            self.round = Round::default();
+        } else if rewrite.begins {
+            self.round.keys.clear();
+            (self.round.next, self.round.begins) = (self.newest, true);
+        }
+        while let Some(entry) = self.entries.get(self.round.next) {
+            if matches!(entry.change, Change::None | Change::Altered) {
+                if rewrite.budget == 0 {
+                    rewrite.is_finished = false;
+                    return;
+                }
+                rewrite.budget = rewrite.budget.saturating_sub(entry.bytes as usize);
+                self.round.keys.push(entry.key.clone());
+            }
+            self.round.next = entry.older;
+        }
+    }
+
+    fn settle(&mut self) -> usize {
         let changed: Vec<usize> = if self.changes.are_known {
             let altered = self.changes.altered.iter();
             let altered = altered.filter_map(|key| self.place(key));
@@ -161,14 +243,19 @@ impl<S: Clone + Serialize + DeserializeOwned> Table for Keyed<S> {
             (0..self.len()).collect()
         };
         for place in changed {
-            self.entries[place].change = Change::None;
+            let entry = &mut self.entries[place];
+            let bytes = saved_size(entry).map_or(0, |size| size as u32);
+            self.bytes = self.bytes + bytes as usize - entry.bytes as usize;
+            (entry.change, entry.bytes) = (Change::None, bytes);
         }
+        (self.round.keys, self.round.begins) = (Vec::new(), false);
         self.changes = Changes {
             are_known: true,
             ..Changes::default()
         };
         self.lost.settled = self.lost.count;
         self.lost.returned.clear();
+        self.bytes + size_of::<u64>() * self.lost.known.len()
     }
 
     fn savepoint(&mut self) {
@@ -213,23 +300,40 @@ mod tests {
     }
 
     #[test]
-    fn layers_of_changes_give_the_same_table_in_the_same_order() {
-        for seed in 0..200 {
+    fn the_layers_since_the_last_finished_round_give_the_same_table_in_the_same_order() {
+        let mut finished_rounds = 0;
+        for seed in 0..300 {
             let mut random = mix(seed + 1);
             let mut table = Keyed::<u64>::new(if seed % 2 == 0 { 8 } else { 100 });
-            let mut layers = Vec::new();
-            for _ in 0..30 {
+            let (mut layers, mut first_of_round) = (Vec::new(), None);
+            for _ in 0..60 {
                 random = mix(random);
+                table.savepoint();
                 for _ in 0..random % 6 {
                     random = mix(random);
                     change(&mut table, random);
                 }
-                layers.push(
-                    table
-                        .save(Extent::Changes, FormatLevel::UNRESTRICTED)
-                        .expect("numbers"),
-                );
-                table.settle();
+                random = mix(random);
+                if random.is_multiple_of(5) {
+                    table.roll_back();
+                }
+                table.release();
+                let mut rewrite = Rewrite {
+                    begins: first_of_round.is_none(),
+                    budget: (random >> 8) as usize % 40,
+                    is_finished: true,
+                };
+                first_of_round = first_of_round.or(Some(layers.len()));
+                table.rewrite(&mut rewrite);
+                let layer = table.save(Extent::Changes, FormatLevel::UNRESTRICTED);
+                layers.push(layer.expect("numbers"));
+                let sizes = table.iter().map(|(_, it)| saved_size(it).expect("numbers"));
+                let bytes = sizes.sum::<usize>() + 8 * table.lost.known.len();
+                assert_eq!(table.settle(), bytes, "seed {seed}");
+                if let Some(first) = first_of_round.take_if(|_| rewrite.is_finished) {
+                    layers.drain(..first);
+                    finished_rounds += usize::from(layers.len() > 2);
+                }
                 let mut loaded = Keyed::<u64>::new(table.max);
                 let slices: Vec<&[u8]> = layers.iter().map(Vec::as_slice).collect();
                 loaded.load(&slices).expect("its own layers");
@@ -240,8 +344,14 @@ mod tests {
                     };
                     assert_eq!(lost(&loaded), lost(&table), "seed {seed}");
                 }
+                if (random >> 16).is_multiple_of(4) {
+                    // Another process continues the round.
+                    table = loaded;
+                    table.settle();
+                }
             }
         }
+        assert!(finished_rounds > 1000);
     }
 
     #[test]

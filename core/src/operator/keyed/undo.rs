@@ -43,6 +43,8 @@ pub(super) struct Undo<S> {
 struct Before {
     evicted: u64,
     are_known: bool,
+    bytes: usize,
+    next_rewritten: usize,
     altered: usize,
     removed: usize,
     lost: u64,
@@ -130,6 +132,8 @@ impl<S: Clone> Keyed<S> {
         self.undo.before = Some(Before {
             evicted: self.evicted,
             are_known: self.changes.are_known,
+            bytes: self.bytes,
+            next_rewritten: self.round.next,
             altered: self.changes.altered.len(),
             removed: self.changes.removed.len(),
             lost: self.lost.count,
@@ -189,6 +193,7 @@ impl<S: Clone> Keyed<S> {
         self.lost.count = before.lost;
         self.lost.returned.truncate(before.returned);
         self.evicted = before.evicted;
+        (self.bytes, self.round.next) = (before.bytes, before.next_rewritten);
         self.changes.are_known = before.are_known;
         self.changes.altered.truncate(before.altered);
         self.changes.removed.truncate(before.removed);

@@ -4,13 +4,17 @@
 //! minimum of all origins. It is the origin of the results of shared keys, and stands for the origins without results.
 //! It ends when all origins have ended and nothing is due, and begins again with the next origin.
 
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
 use super::declared::{self, DECLARED};
 use super::{Arrival, Beat, NOTHING, PORTS, UNKNOWN, WAIT_MAX, Watermarks};
 use crate::event::Tag;
 use crate::operator::keyed::Key;
 use crate::operator::{Item, Out};
-use crate::origin::{DERIVED, EXPLICIT, Origin, OriginId, STAND_IN, SUCCESSOR};
-use crate::progress::{MERGED_ROOT, News, Progress};
+use crate::origin::{DERIVED, EXPLICIT, Origin, OriginId, STAND_IN, SUCCESSOR, WriterId};
+use crate::progress::{MERGED_ROOT, MaxAge, News, Progress};
 
 /// The name of the merged origin before a stage has changed it.
 const MERGED: u64 = u64::MAX - 1;
@@ -19,7 +23,42 @@ pub(super) const TICK: u64 = u64::MAX - 5;
 /// `State::merged_told` while the merged origin has ended.
 const MERGED_ENDED: i64 = UNKNOWN + 1;
 
+/// The fields of `Watermarks` that last only from an input until `pass_on`. A stage that pauses in between saves them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::operator) struct Pending {
+    now: i64,
+    followed: Option<i64>,
+    untold: Vec<u64>,
+    ended: BTreeMap<u64, OriginId>,
+    has_tick: bool,
+    clock_report: Option<(WriterId, i64, MaxAge)>,
+}
+
 impl Watermarks {
+    pub(in crate::operator) fn pending(&self) -> Pending {
+        Pending {
+            now: self.now,
+            followed: self.followed,
+            untold: self.untold.clone(),
+            ended: self.ended.clone(),
+            has_tick: self.has_tick,
+            clock_report: self.clock_report,
+        }
+    }
+
+    /// Restore what `pending` has returned.
+    pub(in crate::operator) fn continue_with(&mut self, pending: Pending) {
+        Pending {
+            now: self.now,
+            followed: self.followed,
+            untold: self.untold,
+            ended: self.ended,
+            has_tick: self.has_tick,
+            clock_report: self.clock_report,
+        } = pending;
+        self.has_ready = true;
+    }
+
     /// See `Operator::lead`.
     pub(in crate::operator) fn lead(&mut self, stage: u64, beat: Option<Beat>) {
         (self.stage, self.lead) = (stage, beat);

@@ -7,6 +7,7 @@
 mod known_keys;
 mod limits;
 mod outages;
+mod pause;
 mod provisional;
 mod rows;
 
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use self::known_keys::Known;
 pub(super) use self::known_keys::Memory;
+use self::pause::{Deferred, Input, Pause, without_pause};
 use super::content::{Before, Content};
 use super::slice::{Fit, Pane, Place, Shape, Slices};
 use super::summary::Summary;
@@ -29,7 +31,7 @@ use crate::operator::sorted::Sorted;
 use crate::operator::watermark::{
     self, Arrival, Beat, Clock, NOTHING, UNKNOWN, Waiting, Watermarks,
 };
-use crate::operator::{BuildError, Item, Lead, Operator, Out, Table, load, save};
+use crate::operator::{BuildError, Item, Lead, Operator, Out, Table, load_extended, save_extended};
 use crate::origin::{Origin, SHARED, digest};
 use crate::progress::{News, Progress};
 use crate::registry::{DropReason, STATE_EARLY};
@@ -80,7 +82,7 @@ pub(super) struct Windowed<S> {
     memory: Memory,
     watermarks: Watermarks,
     state: State,
-    at_savepoint: State,
+    at_savepoint: (State, Option<Pause>),
     keys: Keyed<Open>,
     slices: Slices,
     /// The key and the slice that have the last update of each provisional item, by its id.
@@ -90,6 +92,10 @@ pub(super) struct Windowed<S> {
     outages: Outages,
     /// Whether anything takes its provisional results.
     is_provisional: bool,
+    /// How many keys have been due in the present step.
+    swept: usize,
+    pause: Option<Pause>,
+    deferred: Sorted<u64, Deferred>,
 }
 
 impl<S: Shape> Windowed<S> {
@@ -127,7 +133,7 @@ impl<S: Shape> Windowed<S> {
             memory,
             watermarks,
             state: State::default(),
-            at_savepoint: State::default(),
+            at_savepoint: Default::default(),
             keys: Keyed::new(limits.keys),
             slices: Slices::default(),
             updates: Sorted::default(),
@@ -135,7 +141,37 @@ impl<S: Shape> Windowed<S> {
             items: Usage::default(),
             outages: Outages::default(),
             is_provisional: false,
+            swept: 0,
+            pause: None,
+            deferred: Sorted::default(),
         }
+    }
+
+    #[inline]
+    fn take_item(&mut self, port: usize, item: Item, out: &mut Out) {
+        if port == 0 {
+            return self.take_in(item, out);
+        }
+        self.watermarks.take_watermark(&item, out);
+        self.sweep(item.ingest, out);
+    }
+
+    fn take_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
+        self.state.offset = out.storage_offset();
+        if let News::Outage(outage) = &progress.news {
+            self.add_outage(progress.origin.writer(), outage, out);
+        }
+        self.watermarks.take_progress(port, progress, out);
+        self.sweep(out.now, out);
+    }
+
+    /// Make all windows final, because event time starts again.
+    fn end(&mut self, now: i64, out: &mut Out) {
+        let keys: Vec<Key> = self.keys.iter().map(|(key, _)| key.clone()).collect();
+        self.force(keys.into_iter().map(|key| (key, i64::MAX)), 0, now, out);
+        self.keys.clear();
+        self.timers.clear();
+        self.watermarks.reset();
     }
 
     fn take_in(&mut self, mut item: Item, out: &mut Out) {
@@ -147,7 +183,7 @@ impl<S: Shape> Windowed<S> {
         let (now, key) = (item.ingest, item.key.clone());
         self.state.offset = out.storage_offset();
         if self.watermarks.begins_anew(&item, time, out) {
-            self.on_end(now, out);
+            self.end(now, out);
         }
         if item.result != 0 {
             self.remove_update(item.result, now);
@@ -287,12 +323,21 @@ impl<S: Shape> Windowed<S> {
     #[inline]
     fn sweep(&mut self, now: i64, out: &mut Out) {
         self.watermarks.extend_gaps(out);
+        self.emit_due(now, out);
+    }
+
+    #[inline]
+    fn emit_due(&mut self, now: i64, out: &mut Out) {
         while let Some((key, due)) = self.watermarks.take_due() {
             let closed = due.saturating_sub(self.watermarks.clock.grace);
             if !self.finalize_next(&key, closed, None, now, out) {
                 self.show_next(&key, |pane| pane.end <= due, now, out);
             }
             self.schedule(&key);
+            self.swept += 1;
+            if self.pauses(out) {
+                return;
+            }
         }
         while let Some((key, due)) = self.watermarks.take_early(out) {
             self.close_early(&key, due, now, out);
@@ -517,48 +562,62 @@ impl<S: Shape> Operator for Windowed<S> {
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
-        if port == 0 {
-            return self.take_in(item, out);
+        if self.has_unfinished_work() {
+            return self.defer(port, Input::Item(item), out);
         }
-        self.watermarks.take_watermark(&item, out);
-        self.sweep(item.ingest, out);
+        self.take_item(port, item, out);
     }
 
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
-        self.state.offset = out.storage_offset();
-        if let News::Outage(outage) = &progress.news {
-            self.add_outage(progress.origin.writer(), outage, out);
+        if self.has_unfinished_work() {
+            return self.defer(port, Input::Progress(progress), out);
         }
-        self.watermarks.take_progress(port, progress, out);
-        self.sweep(out.now, out);
+        self.take_progress(port, progress, out);
     }
 
     fn on_chunk(&mut self, port: usize, chunk: Chunk, out: &mut Out) -> Ran {
+        if self.has_unfinished_work() {
+            return Ran::Alone(chunk.len(), chunk);
+        }
         self.take_rows(port, chunk, out)
     }
 
     fn timed(&self) -> bool {
-        self.shape.frame().is_some()
+        true
     }
 
     fn deadline(&self) -> Option<i64> {
+        if self.has_unfinished_work() {
+            return Some(i64::MIN + 1);
+        }
         let first = self.timers.first().map(|(at, _)| *at);
         first.map(|at| at.saturating_sub(self.state.offset).max(i64::MIN + 1))
     }
 
     fn on_time(&mut self, now: i64, out: &mut Out) {
+        if self.has_unfinished_work() {
+            return self.proceed(now, out);
+        }
         self.show_overdue(now, out);
     }
 
     fn on_end(&mut self, now: i64, out: &mut Out) {
-        let keys: Vec<Key> = self.keys.iter().map(|(key, _)| key.clone()).collect();
-        self.force(keys.into_iter().map(|key| (key, i64::MAX)), 0, now, out);
-        self.keys.clear();
-        self.timers.clear();
-        self.watermarks.reset();
+        without_pause(out, |out| self.proceed(now, out));
+        self.end(now, out);
+    }
+
+    fn busy(&self) -> bool {
+        self.has_unfinished_work()
+    }
+
+    fn is_paused(&self) -> bool {
+        self.has_unfinished_work()
     }
 
     fn shed(&mut self, out: &mut Out) -> bool {
+        if self.has_unfinished_work() {
+            return false;
+        }
         let has_shed = self.watermarks.shed(self.slices.len(), out) || self.shed_oldest(out);
         self.sweep(out.now, out);
         has_shed
@@ -588,20 +647,21 @@ impl<S: Shape> Operator for Windowed<S> {
         let mut tables =
             (self.watermarks).with_tables([&mut self.keys, &mut self.slices, &mut self.updates]);
         tables.extend(self.content.holds_values().then_some(self.outages.table()));
+        tables.push(&mut self.deferred);
         tables
     }
 
     fn added_tables(&self) -> usize {
-        self.content.holds_values().into()
+        1 + usize::from(self.content.holds_values())
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
-        save(&(&self.state, &self.watermarks.state))
+        save_extended(&(&self.state, &self.watermarks.state), self.pause.as_ref())
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let (state, watermarks): (State, watermark::State) = load(state)?;
-        self.state = state;
+        let ((state, watermarks), pause): ((State, watermark::State), _) = load_extended(state)?;
+        (self.state, self.pause) = (state, pause);
         self.watermarks.load(watermarks);
         self.items = self.slices.range(..).map(|(_, slice)| slice.held()).sum();
         let timers = self.keys.iter();
@@ -613,7 +673,7 @@ impl<S: Shape> Operator for Windowed<S> {
     fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
         self.tables().into_iter().for_each(Table::savepoint);
         self.watermarks.savepoint();
-        self.at_savepoint = self.state;
+        (self.at_savepoint, self.swept) = ((self.state, self.pause.clone()), 0);
         Ok(Vec::new())
     }
 
@@ -633,7 +693,8 @@ impl<S: Shape> Operator for Windowed<S> {
         self.updates.roll_back();
         self.outages.table().roll_back();
         self.watermarks.roll_back();
-        self.state = self.at_savepoint;
+        self.deferred.roll_back();
+        (self.state, self.pause) = self.at_savepoint.clone();
         Ok(())
     }
 }

@@ -26,7 +26,6 @@ import asyncio
 import contextlib
 import dataclasses
 import errno
-import hashlib
 import os
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -36,16 +35,16 @@ from typing import Any, Final, Literal, NoReturn, TypeVar
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import ConfigError, DecodeError, Rejected
+from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import event_id_pattern
 from meshfold_core.model.results import ResultKey, result_key
 from meshfold_core.ports.connectors import DeletesEvents, ReplacesEvents, Setup, Sink
-from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.connectors.followed_schema import FollowedSchema, SchemalessRoute, reads_all_of
 from meshfold_mesh.connectors.options import SinkOptions
+from meshfold_mesh.connectors.peer_offset import PeerOffset, PeerOffsetWriter, digest_of
 from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
 from meshfold_mesh.connectors.sink_rewinds import SinkRewinds
 from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
@@ -78,26 +77,6 @@ KEEP_OPEN_S: Final = 3.0
 STALLED_S: Final = 15.0
 
 
-class _PeerOffset(msgspec.Struct, array_like=True):
-    """What a peer stores with the events of a call."""
-
-    offset: ReaderOffset
-    #: The ids of redriven dead letters among the events. The offset had already passed them.
-    redriven: list[str]
-    #: The id of the last seek. It distinguishes the end of a replay from the same offset before the seek.
-    seek: str
-
-    @classmethod
-    def decode(cls, stored: bytes) -> _PeerOffset:
-        try:
-            return _PEER_OFFSET.decode(stored)
-        except msgspec.MsgspecError as error:
-            raise DecodeError(f"not an offset: {error}", reason="decode", schema="offset") from None
-
-
-_PEER_OFFSET: Final = Codec("sink.offset", _PeerOffset)
-
-
 @dataclasses.dataclass
 class _Replacement:
     """An open transaction of the peer. Seconds are by the clock of the event loop."""
@@ -113,10 +92,6 @@ class _Replacement:
     #: the digest of the offset that the peer gets with it
     peer_digest: bytes
     has_decoded: bool = False
-
-
-def _digest(stored: bytes) -> bytes:
-    return hashlib.sha256(stored).digest()[:16]
 
 
 class SinkDefinition(HandlerDefinition):
@@ -228,7 +203,7 @@ class _SinkConnection:
     async def _open(self) -> bytes | None:
         stored = await self._task.sink.open(self._setup)
         if stored:
-            _PeerOffset.decode(stored)
+            PeerOffset.decode(stored)
         return stored
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes, span: _OpenSpan) -> None:
@@ -309,6 +284,7 @@ class SinkRunner(HandlerRunner):
     ) -> None:
         self._task = task
         self._connection = _SinkConnection(scope, context.me, task)
+        self._peer_offsets = PeerOffsetWriter()
         #: whether the last call has redriven dead letters
         self._has_redriven = False
         #: until then, the peer may already have a later update of a provisional result
@@ -363,17 +339,17 @@ class SinkRunner(HandlerRunner):
         stored, _ = await self._connection.connect()
         head = self._state.head
         if stored is not None:
-            peer = _PeerOffset.decode(stored) if stored else None
+            peer = PeerOffset.decode(stored) if stored else None
             offset = None if peer is None else peer.offset
             is_overruled = (0 if offset is None else offset.stream_offset.time_ns) < head.overrules_until_ns
-            if _digest(stored) != head.peer_digest and not is_overruled:
+            if digest_of(stored) != head.peer_digest and not is_overruled:
                 self._inputs.move_to(offset, exact=True)
                 self._remove_letters(self.dead.find(() if peer is None else peer.redriven))
                 if self._deleter is not None:
                     # The peer may have been restored from a backup.
                     self._task.rewinds.finished.learn(self.commands.supersessions.records)
                     self.commands.supersessions.records = {}
-            head.peer_digest = _digest(stored)
+            head.peer_digest = digest_of(stored)
         head.overrules_until_ns = 0
         # Commit before the peer receives another offset.
         await self._state.commit()
@@ -614,7 +590,7 @@ class SinkRunner(HandlerRunner):
                 if self._replacement is not None:
                     await self._roll_back()
                 stored, was_up = await self._connection.connect()
-                if stored is not None and _digest(stored) != state.head.peer_digest:
+                if stored is not None and digest_of(stored) != state.head.peer_digest:
                     if stored == offset:
                         # The write succeeded, and only the response was lost.
                         break
@@ -623,7 +599,7 @@ class SinkRunner(HandlerRunner):
                     return False
                 if was_up:
                     raise
-        (self._replacement or state.head).peer_digest = _digest(offset)
+        (self._replacement or state.head).peer_digest = self._peer_offsets.written()
         self._task.tally["written"] += len(events)
         self._task.tally["batches"] += 1
         return True
@@ -643,7 +619,7 @@ class SinkRunner(HandlerRunner):
         ]
         for pending, seq in taken:
             pending.remove(seq)
-        encoded = _PEER_OFFSET.encode(_PeerOffset(self.offset(), redriven, self.commands.seek.id))
+        encoded = self._peer_offsets.encode(self.offset(), redriven, self.commands.seek.id)
         for pending, seq in taken:
             pending.add(seq)
         return encoded

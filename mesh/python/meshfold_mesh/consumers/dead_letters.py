@@ -194,7 +194,7 @@ class DeadLetters:
             data = b"" if changes == self._unsaved else changes.encode()
             self._saved_bytes += len(data)
             if not data or self._saved_bytes <= self._size_bytes * 3 // 2:
-                return {_PART: Increment(data)}
+                return {_PART: Increment(data, self._size_bytes)}
         parts = self.whole_parts()
         self._saved_bytes = len(parts[_PART])
         return parts

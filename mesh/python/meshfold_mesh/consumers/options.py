@@ -13,13 +13,12 @@ from meshfold_core.model.position import ParsedPosition, Position, consumer_star
 from meshfold_mesh.durable.options import ReadOptions
 from meshfold_mesh.member.consumer_names import is_valid_name
 
-__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions")
+__all__ = ("PARTITIONS_MAX", "ConsumerOptions")
 
-#: The limit for a checkpoint at the broker: its default and its range.
-#: A checkpoint must fit the 64 MiB of a batch.
-STATE_BYTES: Final = 16 * 1024 * 1024
+#: The default and the lowest limit for a state at the broker. A state takes about ten times its saved size in
+#: memory, so the default suits a worker with 512 MiB.
+STATE_BYTES: Final = 32 * 1024 * 1024
 STATE_BYTES_MIN: Final = 1024 * 1024
-STATE_BYTES_MAX: Final = 60 * 1024 * 1024
 PARTITIONS_MAX: Final = 64
 
 
@@ -73,9 +72,11 @@ class ConsumerOptions:
                 f"key_version cannot be {key_version!r:.80}", fix="pass an integer", item="key_version"
             )
         state_bytes = STATE_BYTES if state_bytes is None else state_bytes
-        if not STATE_BYTES_MIN <= state_bytes <= STATE_BYTES_MAX:
+        if type(state_bytes) is not int or state_bytes < STATE_BYTES_MIN:
             raise WiringError(
-                f"state_bytes of {name} is out of range", fix="use 1 to 60 MiB", item="state_bytes"
+                f"state_bytes of {name} cannot be {state_bytes!r:.80}",
+                fix="pass an integer of at least 1 MiB",
+                item="state_bytes",
             )
         has_failover = failover or partitions is not None
         start = consumer_start(since)

@@ -11,6 +11,7 @@ from typing import Final
 
 from meshfold_core.errors import MeshfoldError, SchemaMismatch, StoreDamaged, UnsupportedFormat, WiringError
 from meshfold_core.logs import get_logger
+from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition
@@ -80,8 +81,8 @@ async def discard_if_requested(
     """
     if (command := await pending_repair(context, task, failover=not checkpoints.is_local)) is None:
         return None
-    kept = {name: part for name, part in checkpoints.state.parts.items() if name == ASSIGNMENT}
-    kept |= task.salvage(context, checkpoints.state.joined(), command)
-    await checkpoints.commit(kept, [], checkpoints.producer_id.with_incarnation(os.urandom(8)), 0)
+    kept = {name: checkpoints.state.parts[name] for name in checkpoints.state.parts if name == ASSIGNMENT}
+    kept |= task.salvage(context, checkpoints.state.parts, command)
+    await checkpoints.commit(kept, [], checkpoints.producer_id.with_incarnation(os.urandom(8)), 0, Rewrite())
     _log.warning("%s: the checkpoint and its dead letters were discarded by a command", task.name.text)
     return command

@@ -696,8 +696,8 @@ class Node:
             except those in the layer `internal`
         :param lease: with failover, the time after which another node takes over from a failed one, from 0.2
             to 60 seconds
-        :param state_bytes: with failover, the maximum size of one checkpoint including its outputs, from 1 to
-            60 MiB. Defaults to 16 MiB. The broker stores up to four times this amount
+        :param state_bytes: with failover, the maximum saved size of a partition's state, at least 1 MiB.
+            Defaults to 32 MiB. A state takes about four times its size at the broker, and ten times in memory
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name
         :raises WiringError: if an option is invalid; if the name is already in use on this node; if the

@@ -11,6 +11,9 @@ use crate::operator::{Item, Out};
 use crate::progress::SKEW_MAX;
 use crate::registry::{DropReason, STATE_PARTIAL};
 
+/// The most slices that are made final at once because of the size of the state.
+const SHED_MAX: usize = 32_768;
+
 impl<S: Shape> Windowed<S> {
     /// Make room for an item that belongs in a window. Returns false if it has been dropped.
     #[inline]
@@ -121,7 +124,7 @@ impl<S: Shape> Windowed<S> {
                 }
             }
         } else {
-            for (time, number) in &places[..places.len().div_ceil(8)] {
+            for (time, number) in &places[..places.len().div_ceil(8).min(SHED_MAX)] {
                 let last = frame.and_then(|frame| frame.ends(*time).last());
                 let slice = self.slices.get(&(*number, *time));
                 let session = slice.map(|slice| slice.time.saturating_add(self.shape.gap()));

@@ -1,6 +1,6 @@
 //! Adds a run of items to windows on event time.
 
-use super::{Shape, Windowed};
+use super::{Shape, Windowed, without_pause};
 use crate::operator::chunk::{Chunk, Ran, Steps, Times, first_from};
 use crate::operator::producers::party_of;
 use crate::operator::watermark::{Arrival, UNKNOWN};
@@ -99,7 +99,8 @@ impl<S: Shape> Windowed<S> {
             };
             let until = first_from(times, len, next).clamp(row, len - 1);
             self.watermarks.advance_to(arrival, times.get(until), out);
-            self.sweep(now, out);
+            // Only the windows of one key end here.
+            without_pause(out, |out| self.sweep(now, out));
             results.extend(out.emitted().map(|emitted| (steps.at(until), emitted)));
             row = until + 1;
         }

@@ -14,7 +14,10 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, SavedParts
+from meshfold_core.operators.layers import Rewrite
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold_mesh.consumers.checkpoints.round_schedule import RoundSchedule
 from meshfold_mesh.durable import ProducerId
 
 __all__ = ("Checkpoints",)
@@ -40,8 +43,9 @@ class Checkpoints(ABC):
     token = 0
     #: the guard of the outputs, such as their fencing token
     guard = ""
-    #: The size limit of a checkpoint including its outputs, or None.
+    #: The size limit of the state, or None.
     limit_bytes: int | None = None
+    rounds: RoundSchedule
 
     @property
     @abstractmethod
@@ -72,22 +76,24 @@ class Checkpoints(ABC):
         committed.
         """
 
-    @abstractmethod
-    def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
-        """Return whether the next checkpoint should be a full snapshot.
-
-        :param parts: parts that were captured incrementally. If the increments are too large, the caller
-            captures them again in full
-        """
+    def next_rewrite(self) -> Rewrite:
+        """Return what the next checkpoint rewrites besides its changes. Capture and commit it with that."""
+        return self.rounds.next_rewrite(self.state)
 
     @abstractmethod
     async def commit(
-        self, parts: SavedParts, outputs: list[OutputBatch], producer_id: ProducerId, events: int
+        self,
+        parts: SavedParts,
+        outputs: list[OutputBatch],
+        producer_id: ProducerId,
+        events: int,
+        rewrite: Rewrite,
     ) -> None:
         """Store a checkpoint. Once this returns, every later run will find it.
 
         :param parts: all parts of the state. Only the changed ones are written
         :param events: the number of input events since the last checkpoint
+        :param rewrite: what the parts were captured with
         :raises TooLarge: if the checkpoint exceeds a limit; nothing was stored
         :raises Fenced, NotLeader: if another node has taken over, or the lease has expired
         :raises StoreUnavailable, StoreDamaged: if the write failed. The checkpoint may have been stored

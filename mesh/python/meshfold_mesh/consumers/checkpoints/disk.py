@@ -1,6 +1,6 @@
 """Stores the checkpoints of a task without failover in its node's SQLite file.
 
-The checkpoints are encrypted rows: a snapshot, followed by changes. One transaction contains a checkpoint and
+The records of a changelog are encrypted rows. One transaction contains a checkpoint and
 the outbox rows of its outputs. The committer shares that transaction with the node's other consumers, sources
 and routes.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
@@ -16,17 +17,20 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import MeshfoldError, StoreDamaged
+from meshfold_core.operators.layers import Rewrite
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.checkpoints.records import (
     CHANGELOG_RECORD,
     ChangelogRecord,
-    ChangelogState,
+    Commit,
     OutputBatch,
     SavedParts,
 )
+from meshfold_mesh.consumers.checkpoints.round_schedule import RoundSchedule
 from meshfold_mesh.durable import ProducerId
 from meshfold_mesh.durable.disk.committer import Committer
 from meshfold_mesh.durable.disk.local_store import OutboxTotals
@@ -37,8 +41,8 @@ from meshfold_security.at_rest import AtRestCipher
 
 __all__ = ("DiskCheckpoints", "FailoverMarker")
 
-#: A snapshot is taken when the changes reach this size and are at least as large as the last snapshot.
-CHANGES_BYTES: Final = 256 * 1024
+#: The bytes between two rounds.
+PAUSE_BYTES: Final = 256 * 1024
 #: Input bytes after which a checkpoint is due. Up to this much is read again after a crash.
 INPUT_BYTES: Final = 8 * 1024 * 1024
 #: Bytes that are loaded at once.
@@ -76,19 +80,18 @@ class DiskCheckpoints(Checkpoints):
         self._marker_key = f"failover of {task.text}"
         self.marker = FailoverMarker()
         self._state: ChangelogState | None = None
-        self._snapshot_bytes = 0
-        self._changes_bytes = 0
+        self.rounds = RoundSchedule(PAUSE_BYTES, math.inf)
+        #: the number of the last row
+        self._last_row = 0
         register_invariants(self)
 
     def check_invariants(self) -> None:
-        """Assert that the state results from a snapshot and consecutive changes."""
+        """Assert that the state results from consecutive commits."""
         if (state := self._state) is None:
             return
         state.check_invariants()
         assert not state.token, "a checkpoint on disk has a fencing token"
-        assert not state.unreachable, "a change was written without the checkpoint before it"
-        assert self._snapshot_bytes or not state.number, "the first checkpoint is not a snapshot"
-        assert state.size_bytes <= self._snapshot_bytes + self._changes_bytes, "the state is not all on disk"
+        assert not state.after_gap, "a change was written without the checkpoint before it"
 
     @property
     def state(self) -> ChangelogState:
@@ -111,38 +114,41 @@ class DiskCheckpoints(Checkpoints):
 
     async def _load(self) -> ChangelogState:
         state = ChangelogState()
-        while rows := await self._committer.store.rows(self._key, state.number, LOAD_BYTES):
+        last_row = 0
+        while rows := await self._committer.store.rows(self._key, last_row, LOAD_BYTES):
             for row in rows:
-                data = self._cipher.decrypt(row.frames)
-                if data is None or not state.apply(record := CHANGELOG_RECORD.decode(data)):
-                    raise StoreDamaged(
-                        f"the checkpoint of {self._task.consumer} is corrupt, or from another node",
-                        fix="restore the node's folder, or give the consumer a new name to start with"
-                        " empty state",
-                        path="durable.db",
-                        offset=row.number,
-                    )
-                self._count(record, row)
+                if (data := self._cipher.decrypt(row.frames)) is None:
+                    raise self._damaged(row.number)
+                self._apply(state, CHANGELOG_RECORD.decode(data), row)
+                last_row = row.number
+        if state.unreachable > state.number:
+            raise self._damaged(last_row)
         return state
 
-    def _count(self, record: ChangelogRecord, row: Row) -> None:
-        if record.kind == "snapshot":
-            self._snapshot_bytes = len(row.frames)
-            self._changes_bytes = 0
-        else:
-            self._changes_bytes += len(row.frames)
+    def _damaged(self, row: int) -> StoreDamaged:
+        return StoreDamaged(
+            f"the checkpoint of {self._task.consumer} is corrupt, or from another node",
+            fix="restore the node's folder, or give the consumer a new name to start with empty state",
+            path="durable.db",
+            offset=row,
+        )
+
+    def _apply(self, state: ChangelogState, record: ChangelogRecord, row: Row) -> None:
+        counts = state.apply(record, row.number)
+        self.rounds.record_stored(len(row.frames), ends_round=counts and record.ends_round)
+        self._last_row = row.number
 
     def input_bytes_max(self, committed_bytes: int) -> float:
         """See `Checkpoints.input_bytes_max`."""
         return INPUT_BYTES
 
-    def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
-        """See `Checkpoints.wants_snapshot`."""
-        is_due = not self.state.number or self._changes_bytes >= max(CHANGES_BYTES, self._snapshot_bytes)
-        return parts is None and is_due
-
     async def commit(
-        self, parts: SavedParts, outputs: list[OutputBatch], producer_id: ProducerId, events: int
+        self,
+        parts: SavedParts,
+        outputs: list[OutputBatch],
+        producer_id: ProducerId,
+        events: int,
+        rewrite: Rewrite,
     ) -> None:
         """See `Checkpoints.commit`. It waits while an outbox is full, and while the disk fails."""
         rows = await self.outputs.stage(outputs, producer_id)
@@ -151,22 +157,26 @@ class DiskCheckpoints(Checkpoints):
             for output in outputs
             if self.outputs.is_forwarded(output) and not self.outputs.is_live(output)
         ]
-        create = self.state.snapshot if self.wants_snapshot() else self.state.change
-        record = create(0, self.state.number + 1, parts, latest)
-        await self._write(record, rows, {}, self._committed)
+        is_first = not self.state.number
+        commit = self.state.change(0, self.state.number + 1, parts, latest, rewrite)
+        size_bytes = await self._write(commit, rows, {}, self._committed)
+        self.rounds.record_commit(rewrite, size_bytes, is_copy=is_first)
 
     def _committed(self) -> None:
         self.needs_new_incarnation = False
         self.outputs.written()
 
-    async def replace(self, parts: Mapping[str, bytes], marker: FailoverMarker) -> None:
+    async def replace(self, parts: Mapping[str, bytes], marker: FailoverMarker, size_bytes: int = 0) -> None:
         """Store a checkpoint that does not come from a run, together with a marker.
 
         It waits while the disk fails.
+
+        :param size_bytes: `ChangelogState.size_bytes` of the state from which the parts come
         """
-        record = self.state.snapshot(0, self.state.number + 1, parts, [])
+        commit = self.state.copy(0, self.state.number + 1, parts, [])
+        commit.size_bytes = min(commit.size_bytes, size_bytes)
         values = {self._marker_key: _MARKER.encode(marker)}
-        await self._write(record, [], values, partial(self._marked, marker))
+        await self._write(commit, [], values, partial(self._marked, marker))
 
     def set_marker(self, marker: FailoverMarker) -> asyncio.Event:
         """Start storing a marker. Return an event that is set once the marker is on disk."""
@@ -177,20 +187,27 @@ class DiskCheckpoints(Checkpoints):
         self.marker = marker
 
     async def _write(
-        self, record: ChangelogRecord, rows: list[Row], values: Mapping[str, bytes], then: Callable[[], None]
-    ) -> None:
-        row = Row(self._key, record.number, 0, 0, self._cipher.encrypt(CHANGELOG_RECORD.encode(record)))
+        self, commit: Commit, rows: list[Row], values: Mapping[str, bytes], then: Callable[[], None]
+    ) -> int:
+        """Return the size of its rows."""
+        records = list(commit.records())
+        own = [
+            Row(self._key, number, 0, 0, self._cipher.encrypt(CHANGELOG_RECORD.encode(record)))
+            for number, record in enumerate(records, self._last_row + 1)
+        ]
 
         def written() -> None:
-            self.state.apply(record)
-            self._count(record, row)
+            for record, row in zip(records, own, strict=True):
+                self._apply(self.state, record, row)
             then()
 
-        await self._committer.write([*rows, row], values, written).wait()
-        if record.kind == "snapshot":
-            # After a failure, the next snapshot deletes them.
+        await self._committer.write([*rows, *own], values, written).wait()
+        if commit.ends_round:
+            # After a failure, the next round deletes them.
             with contextlib.suppress(MeshfoldError):
-                await self._committer.store.evict(self._key, OutboxTotals(record.number - 1), before_ms=1)
+                replaced = OutboxTotals(self.state.first_position - 1)
+                await self._committer.store.evict(self._key, replaced, before_ms=1)
+        return sum(len(row.frames) for row in own)
 
     async def send(self, outputs: list[OutputBatch], producer_id: ProducerId) -> None:
         """Forward the outputs without an outbox. The outboxes already send what `commit` has written."""

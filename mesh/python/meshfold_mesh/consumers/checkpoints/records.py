@@ -1,33 +1,39 @@
-"""The records of a changelog, and the state that results from them.
+"""The records of a changelog.
 
-This module uses no network and no clock.
+A commit has the parts of the state that have changed since the commit before it. A *round* is a series of
+commits that together contain the whole state (`layers.py` in the core), so the records before the last
+finished round are not needed. This module uses no network and no clock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from meshfold_core.operators.layers import Piece
 from meshfold_core.operators.state_changes import Increment
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_mesh.durable.position import ProducerPosition
 
 __all__ = (
     "CHANGELOG_RECORD",
     "FRAME_BYTES",
     "ChangelogRecord",
-    "ChangelogState",
+    "Commit",
     "OutputBatch",
     "SavedParts",
     "commits_between",
+    "followed_by",
     "framed",
     "next_number",
     "unframed",
 )
 
+#: A larger commit is divided into several records, so that no turn of the event loop grows with it.
+RECORD_BYTES: Final = 4 * 1024 * 1024
 #: The storage overhead of a batch beyond its events.
 FRAME_BYTES: Final = 1024
 #: A state in named parts. An increment is appended to the part of the last commit.
@@ -52,6 +58,20 @@ def unframed(part: bytes) -> Iterator[memoryview]:
         end = 4 + int.from_bytes(view[:4])
         yield view[4:end]
         view = view[end:]
+
+
+def followed_by(earlier: SavedParts, later: SavedParts) -> SavedParts:
+    """Return the parts that have the effect of two consecutive captures."""
+    parts = dict(later)
+    for name, part in later.items():
+        if isinstance(part, Increment):
+            before = earlier[name]
+            parts[name] = (
+                before + part.data
+                if isinstance(before, bytes)
+                else Increment(before.data + part.data, part.size_bytes)
+            )
+    return parts
 
 
 def next_number(last: int, token: int) -> int:
@@ -85,149 +105,118 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ChangelogRecord(msgspec.Struct, array_like=True, frozen=True):
-    """A claim, or a commit: a `snapshot` with all parts of the state,
-    or a `change` of the commit before it.
-    """
+    """A claim, or a commit. The records of a large commit are fragments, except the last one."""
 
-    kind: Literal["claim", "snapshot", "change"]
+    kind: Literal["claim", "commit", "fragment"]
     token: int
     number: int = 0
     #: None removes a part
     parts: dict[str, bytes | None] = {}
     outputs: list[OutputBatch] = []
-    #: For a change: the number of the previous commit, and the bytes to append to parts.
+    #: The number of the previous commit, and the bytes to append to parts.
+    after: int = 0
+    increments: dict[str, bytes] = {}
+    #: A commit that begins a round names all parts. If it also ends the round, it needs no earlier commit.
+    begins_round: bool = False
+    ends_round: bool = False
+    #: the size of the state after the commit, if all parts were written whole; 0 if that is not known
+    size_bytes: int = 0
+    #: how many fragments of its commit precede it
+    index: int = 0
+
+    @property
+    def content_bytes(self) -> int:
+        """The bytes of its parts, increments and outputs."""
+        parts = sum(len(data) for data in (*self.parts.values(), *self.increments.values()) if data)
+        return parts + sum(output.size_bytes for output in self.outputs)
+
+
+class _RecordOfLevel3(msgspec.Struct, array_like=True, frozen=True):
+    kind: Literal["claim", "snapshot", "change"]
+    token: int
+    number: int = 0
+    parts: dict[str, bytes | None] = {}
+    outputs: list[OutputBatch] = []
     after: int = 0
     increments: dict[str, bytes] = {}
 
+    def upgraded(self) -> ChangelogRecord:
+        """A snapshot is a round of one commit."""
+        is_snapshot = self.kind == "snapshot"
+        kind: Literal["claim", "commit"] = "claim" if self.kind == "claim" else "commit"
+        return ChangelogRecord(
+            kind,
+            self.token,
+            self.number,
+            self.parts,
+            self.outputs,
+            self.after,
+            self.increments,
+            is_snapshot,
+            is_snapshot,
+        )
 
-CHANGELOG_RECORD: Final = Codec("consumer.changelog", ChangelogRecord)
+
+CHANGELOG_RECORD: Final = Codec(
+    "consumer.changelog",
+    ChangelogRecord,
+    since=4,
+    earlier=[EarlierShape(3, _RecordOfLevel3, _RecordOfLevel3.upgraded)],
+)
 
 
 @dataclass(slots=True)
-class ChangelogState:
-    """The state after the last valid commit."""
+class Commit:
+    """A commit that has yet to be written. The fields are those of `ChangelogRecord`."""
 
-    #: the highest token so far
-    token: int = 0
-    number: int = 0
-    #: Each part as it was last written in full, and what has been appended to it since.
-    parts: dict[str, bytes] = field(default_factory=dict[str, bytes])
-    appended: dict[str, bytearray] = field(default_factory=dict[str, bytearray])
-    outputs: list[OutputBatch] = field(default_factory=list[OutputBatch])
-    #: the highest number of a commit that could not be applied, because one before it is missing
-    unreachable: int = 0
-    #: those commits, since the last snapshot
-    after_gap: list[ChangelogRecord] = field(default_factory=list[ChangelogRecord])
+    token: int
+    number: int
+    after: int
+    #: each in any number of pieces
+    parts: dict[str, list[bytes] | None]
+    increments: dict[str, list[bytes]]
+    outputs: list[OutputBatch]
+    begins_round: bool
+    ends_round: bool
+    size_bytes: int
 
-    def check_invariants(self) -> None:
-        """Assert that nothing is left of removed parts, and that every gap is known."""
-        assert self.appended.keys() <= self.parts.keys(), "increments belong to no part"
-        assert self.number or not (self.parts or self.outputs), "there is a state without a commit"
-        for record in self.after_gap:
-            assert record.kind == "change", "a record that needs no earlier one was not applied"
-            assert record.number <= self.unreachable, "a gap is not reported"
-            assert record.token <= self.token, "a commit has not fenced the earlier runs"
+    def records(self) -> Iterator[ChangelogRecord]:
+        """Yield its records. Each is created when it is needed."""
+        record = self._record(0)
+        room = RECORD_BYTES
+        for name, pieces in (*self.parts.items(), *self.increments.items()):
+            if pieces is None:
+                record.parts[name] = None
+                continue
+            replaces = name in self.parts
+            taken: list[Piece] = []
+            for piece in pieces:
+                rest: Piece = piece
+                while len(rest) > room:
+                    rest = memoryview(rest)
+                    (record.parts if replaces else record.increments)[name] = b"".join((*taken, rest[:room]))
+                    yield msgspec.structs.replace(record, kind="fragment")
+                    record, rest = self._record(record.index + 1), rest[room:]
+                    replaces, taken, room = False, [], RECORD_BYTES
+                taken.append(rest)
+                room -= len(rest)
+            (record.parts if replaces else record.increments)[name] = b"".join(taken)
+        for output in self.outputs:
+            if room < min(output.size_bytes, RECORD_BYTES):
+                yield msgspec.structs.replace(record, kind="fragment")
+                record, room = self._record(record.index + 1), RECORD_BYTES
+            record.outputs.append(output)
+            room -= output.size_bytes
+        yield record
 
-    def fill_gap(self, copy: ChangelogState) -> None:
-        """Continue from a newer copy of the state, and apply the stored commits that follow it."""
-        self.number = copy.number
-        self.parts = dict(copy.joined())
-        self.appended = {}
-        self.outputs = copy.outputs
-        records, self.after_gap = self.after_gap, []
-        for record in records:
-            # It was stored before the claims that have raised the token since.
-            self.apply(msgspec.structs.replace(record, token=self.token))
-
-    def apply(self, record: ChangelogRecord) -> bool:
-        """Apply the next record of the changelog. Return whether it is valid."""
-        if record.token < self.token:
-            return False
-        self.token = record.token
-        if record.kind == "claim":
-            return True
-        if record.number <= self.number:
-            return False
-        if record.kind == "change" and record.after != self.number:
-            self.unreachable = max(self.unreachable, record.number)
-            self.after_gap.append(record)
-            return False
-        if record.kind == "snapshot":
-            self.after_gap = []
-            self.parts = {}
-            self.appended = {}
-        for name, data in record.parts.items():
-            self.appended.pop(name, None)
-            if data is None:
-                self.parts.pop(name, None)
-            else:
-                self.parts[name] = data
-        for name, increment in record.increments.items():
-            self.appended.setdefault(name, bytearray()).extend(increment)
-        self.number = record.number
-        self.outputs = record.outputs
-        return True
-
-    @property
-    def size_bytes(self) -> int:
-        """The bytes of all parts, with what was appended."""
-        return sum(map(len, self.parts.values())) + sum(map(len, self.appended.values()))
-
-    def joined(self) -> dict[str, bytes]:
-        """Return each part with what was appended to it."""
-        return {name: data + self.appended.get(name, b"") for name, data in self.parts.items()}
-
-    def sizes(self, parts: SavedParts) -> tuple[int, int]:
-        """Return the bytes of whole parts, and the appended bytes,
-        that the state would have with these parts.
-        """
-        whole = appended = 0
-        for name, part in parts.items():
-            if isinstance(part, Increment):
-                whole += len(name) + len(self.parts[name])
-                appended += len(self.appended.get(name, b"")) + len(part.data)
-            else:
-                whole += len(name) + len(part)
-        return whole, appended
-
-    def added_bytes(self, parts: SavedParts) -> int:
-        """Return by how many bytes these parts exceed those of the state. Shorter parts are ignored."""
-        return sum(
-            len(part.data)
-            if isinstance(part, Increment)
-            else max(0, len(part) - len(self.parts.get(name, b"")) - len(self.appended.get(name, b"")))
-            for name, part in parts.items()
+    def _record(self, index: int) -> ChangelogRecord:
+        return ChangelogRecord(
+            "commit",
+            self.token,
+            self.number,
+            after=self.after,
+            begins_round=self.begins_round,
+            ends_round=self.ends_round,
+            size_bytes=self.size_bytes,
+            index=index,
         )
-
-    def changed_bytes(self, parts: SavedParts) -> int:
-        """Return about how many bytes `change` would have for these parts."""
-        return sum(
-            len(part.data) if isinstance(part, Increment) else len(part) * (part != self.parts.get(name))
-            for name, part in parts.items()
-        )
-
-    def change(
-        self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]
-    ) -> ChangelogRecord:
-        """Return a record that changes the state to these parts. It contains only the parts that differ."""
-        changed: dict[str, bytes | None] = {name: None for name in self.parts if name not in parts}
-        increments: dict[str, bytes] = {}
-        for name, part in parts.items():
-            if not isinstance(part, Increment):
-                if name in self.appended or part != self.parts.get(name):
-                    changed[name] = part
-            elif part.data:
-                increments[name] = part.data
-        return ChangelogRecord("change", token, number, changed, outputs, self.number, increments)
-
-    def snapshot(
-        self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]
-    ) -> ChangelogRecord:
-        """Return a record with the same effect that needs no earlier one."""
-        whole: dict[str, bytes | None] = {
-            name: b"".join((self.parts[name], self.appended.get(name, b""), part.data))
-            if isinstance(part, Increment)
-            else part
-            for name, part in parts.items()
-        }
-        return ChangelogRecord("snapshot", token, number, whole, outputs)

@@ -17,9 +17,9 @@ from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unfr
 from meshfold_mesh.durable.offset import TABLES, ReaderOffset
 from meshfold_mesh.durable.offset_table import TableVersion, changed_keys, version_of
 
-__all__ = ("SavedOffset",)
+__all__ = ("OFFSET_PART", "SavedOffset")
 
-_PART: Final = "offset"
+OFFSET_PART: Final = "offset"
 #: A smaller offset is always written whole.
 SMALL_BYTES: Final = 512
 
@@ -47,7 +47,7 @@ class SavedOffset:
         #: the bytes of the part when it was last written whole, and those that were appended
         self._whole_bytes = 0
         self._appended_bytes = 0
-        for data in unframed(saved.get(_PART, b"")):
+        for data in unframed(saved.get(OFFSET_PART, b"")):
             self._apply(bytes(data))
         self._captured: tuple[bool, bytes] = (False, b"")
         #: the versions of the tables that the last checkpoint and the last capture were taken from
@@ -76,11 +76,11 @@ class SavedOffset:
         )
         if whole or saved is None or is_small or self._whole_bytes < self._appended_bytes:
             self._captured = True, _CHANGE.encode(_OffsetChange(offset))
-            return {_PART: framed(self._captured[1])}
+            return {OFFSET_PART: framed(self._captured[1])}
         change = self._difference(saved, offset)
         data = b"" if change == _OffsetChange(_without_tables(saved)) else _CHANGE.encode(change)
         self._captured = False, data
-        return {_PART: Increment(data and framed(data))}
+        return {OFFSET_PART: Increment(data and framed(data), self._whole_bytes)}
 
     def _difference(self, before: ReaderOffset, after: ReaderOffset) -> _OffsetChange:
         change = _OffsetChange(_without_tables(after))
@@ -104,7 +104,7 @@ class SavedOffset:
     @staticmethod
     def parts_of(offset: ReaderOffset | None) -> dict[str, bytes]:
         """Return the part of a checkpoint that has an offset, without increments."""
-        return {} if offset is None else {_PART: framed(_CHANGE.encode(_OffsetChange(offset)))}
+        return {} if offset is None else {OFFSET_PART: framed(_CHANGE.encode(_OffsetChange(offset)))}
 
     def committed(self) -> None:
         """Record that the last capture was stored."""

@@ -6,15 +6,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final
 
 from meshfold_consensus import Lease
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import NotLeader, StoreUnavailable
+from meshfold_core.operators.layers import Rewrite
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
-from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, SavedParts
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.failover.changelog import ChangelogTrimmer, TaskChangelog
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
@@ -58,6 +60,7 @@ class BrokerCheckpoints(Checkpoints):
         self._trimmer = ChangelogTrimmer(self._log, task.name.changelog, changelog)
         self.lease = lease
         self.changelog = changelog
+        self.rounds = changelog.rounds
         group = consumer_group(host.me.mesh_fingerprint, task.name.consumer)
         self.producer_id = ProducerId.of_task(task.name, group)
         self.producer = self.producer_id.producer(host.me.identity.tag)
@@ -128,36 +131,35 @@ class BrokerCheckpoints(Checkpoints):
         inputs_per_byte = committed_bytes / max(self.changelog.written_bytes, 1)
         return min(READ_BYTES * factor, log.jetstream.uplink.entry_bytes * max(inputs_per_byte, 1))
 
-    def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
-        """See `Checkpoints.wants_snapshot`."""
-        if parts is None:
-            return self.changelog.wants_snapshot
-        if self.changelog.takes_increments(parts):
-            return False
-        self.changelog.request_snapshot()
-        return True
-
     async def commit(
-        self, parts: SavedParts, outputs: list[OutputBatch], producer_id: ProducerId, events: int
+        self,
+        parts: SavedParts,
+        outputs: list[OutputBatch],
+        producer_id: ProducerId,
+        events: int,
+        rewrite: Rewrite,
     ) -> None:
         """See `Checkpoints.commit`."""
         if outputs:
             await self._check_retirements()
             self._end_if_runner_retired()
         added_bytes = self.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
-        self.changelog.limit.record_events(events, added_bytes)
+        self.changelog.limit.record_events(events, max(0, added_bytes - rewrite.spent_bytes))
         await self.changelog.commit(
-            parts, [output for output in outputs if not self._outputs.is_live(output)]
+            parts, [output for output in outputs if not self._outputs.is_live(output)], rewrite
         )
         self._trimmer.committed()
 
-    async def replace(self, parts: Mapping[str, bytes]) -> None:
+    async def replace(self, parts: SavedParts, size_bytes: int | None = None) -> None:
         """Store a checkpoint that does not come from a run, and remove all earlier ones from the changelog.
 
         It raises the errors of `commit`.
+
+        :param size_bytes: `ChangelogState.size_bytes` of the state from which the parts come, if not this one
         """
-        self.changelog.request_snapshot()
-        await self.changelog.commit(parts, [])
+        known_bytes = self.state.size_bytes if size_bytes is None else size_bytes
+        self.changelog.request_copy()
+        await self.changelog.commit(parts, [], Rewrite(), min(known_bytes, self.state.size_with(parts)))
         await self._trimmer.trim()
 
     async def send(self, outputs: list[OutputBatch], producer_id: ProducerId) -> None:
@@ -188,7 +190,7 @@ class BrokerCheckpoints(Checkpoints):
         await first_of(self._trimmer.run(), self._watch_store(request_checkpoint))
 
     async def _watch_store(self, request_checkpoint: Callable[[], object]) -> None:
-        """Write a snapshot with this run's keys, and again after each rotation, so that no successor needs
+        """Rewrite the state with this run's keys, and again after each rotation, so that no successor needs
         old keys.
         """
         route = self._task.name.changelog
@@ -196,8 +198,10 @@ class BrokerCheckpoints(Checkpoints):
         while True:
             before = keys
             keys = self._host.keyring.epochs.vector(route.addr.tokens, self._host.me.clock.now_ms())
-            if before is not None and (before != keys or not self.changelog.snapshot_seq):
-                self.changelog.request_snapshot()
+            has_old_records = not (self.changelog.has_own_round or self.rounds.is_hurried)
+            if before is not None and (before != keys or has_old_records):
+                self.rounds.request()
+            if before is not None and self.rounds.is_hurried:
                 request_checkpoint()
             await asyncio.sleep(CHECK_S)
             with contextlib.suppress(*TRANSIENT):

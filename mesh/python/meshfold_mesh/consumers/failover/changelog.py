@@ -4,7 +4,8 @@
   which run is fenced.
 - `ChangelogReader` restores the state from it. A standby keeps a reader open, so that it already has a
   large state when it takes over.
-- `ChangelogTrimmer` removes the records that no successor needs, and only those that a commit has replaced.
+- `ChangelogTrimmer` removes the records that no successor needs, and
+  only those that a finished round has replaced.
 """
 
 from __future__ import annotations
@@ -15,24 +16,25 @@ import os
 from typing import Any, Final
 
 import msgspec
-from msgspec import structs
 
 from meshfold_consensus import Lease
 from meshfold_core.errors import Fenced, StoreDamaged, StoreUnavailable, TooLarge
 from meshfold_core.model.route import Route
+from meshfold_core.operators.layers import Rewrite
 from meshfold_core.ports.invariants import register_invariants
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.records import (
     CHANGELOG_RECORD,
     FRAME_BYTES,
     ChangelogRecord,
-    ChangelogState,
+    Commit,
     OutputBatch,
     SavedParts,
     next_number,
 )
+from meshfold_mesh.consumers.checkpoints.round_schedule import RoundSchedule
 from meshfold_mesh.consumers.failover.commit_limit import CommitLimit
 from meshfold_mesh.consumers.failover.local_copy import LocalCopy
-from meshfold_mesh.consumers.options import STATE_BYTES_MAX
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import DurableLog, LogReader, ProducerId, Sections
@@ -54,16 +56,15 @@ class ChangelogReader:
         self.log_reader = log_reader
         self.generation = generation
         self.state = ChangelogState()
-        #: the records since the last snapshot, and the bytes that they take in the store
-        self.changes = 0
-        self.changes_bytes = 0
+        self.rounds = RoundSchedule(PAUSE_BYTES, PAUSE_RECORDS)
+        #: The sequence number after the last valid record. A large record has several entries.
+        self._next_seq = 0
         register_invariants(self)
 
     def check_invariants(self) -> None:
-        """Assert that the state is valid, and that only records since the last snapshot are kept."""
+        """Assert that the state is valid, and that only records since the last finished round are kept."""
         self.state.check_invariants()
-        assert len(self.state.after_gap) <= self.changes, "commits from before a snapshot stay in memory"
-        assert self.changes * FRAME_BYTES <= self.changes_bytes, "the records are miscounted"
+        assert len(self.state.after_gap) <= self.rounds.records, "replaced commits stay in memory"
 
     def apply(self, batch: Batch, token_max: int | None = None) -> bool:
         """Apply the next batch from the log reader. Return whether it is a valid record.
@@ -71,16 +72,17 @@ class ChangelogReader:
         :param token_max: a record with a higher token is forged
         """
         data = batch.payload or b""
-        self.changes += 1
-        self.changes_bytes += len(data) + FRAME_BYTES
-        try:
+        counts = ends_round = False
+        # Every run rejects an invalid record. If it was a commit, the next one is unreachable.
+        with contextlib.suppress(msgspec.MsgspecError):
             record = CHANGELOG_RECORD.decode(data)
-        except msgspec.MsgspecError:
-            return False  # Every run rejects this record. If it was a commit, the next one is unreachable.
-        counts = (token_max is None or record.token <= token_max) and self.state.apply(record)
-        if counts and record.kind == "snapshot":
-            self.changes = 0
-            self.changes_bytes = 0
+            counts = (token_max is None or record.token <= token_max) and self.state.apply(
+                record, self._next_seq
+            )
+            ends_round = counts and record.kind == "commit" and record.ends_round
+        self.rounds.record_stored(len(data) + FRAME_BYTES, ends_round=ends_round)
+        if counts:
+            self._next_seq = batch.seq + 1
         return counts
 
     async def follow(self) -> None:
@@ -93,18 +95,18 @@ class ChangelogReader:
 READ_S: Final = 5.0
 #: Number of consecutive records that may be lost before the run stops.
 ATTEMPTS_MAX: Final = 4
-#: A snapshot is taken after this many commits or bytes, but not before the changes are as large as the state.
-CHANGES_MAX: Final = 128
-CHANGES_BYTES: Final = 1024 * 1024
-#: Above this state size, standbys follow the changelog, and a run does not start with a snapshot.
+#: The records or bytes between two rounds. The voters learn of at least one in so many commits.
+PAUSE_RECORDS: Final = 128
+PAUSE_BYTES: Final = 1024 * 1024
+#: Above this state size, standbys follow the changelog, and a run does not start with a round.
 LARGE_STATE_BYTES: Final = 1024 * 1024
 #: An oversized commit is attributed to the state if the state uses these fractions of `state_bytes`, both now
 #: and in the last commit. Otherwise it is attributed to the step, through its outputs or its additions to the
 #: state.
 STATE_PART: Final = 0.9
 EARLIER_STATE_PART: Final = 0.5
-#: When an origin returns, all windows that have waited for it give results at once, which are larger than
-#: their state. So a commit may exceed `state_bytes` by this multiple of the state, up to this part of it.
+#: The results of windows are larger than their state, and many may end at once. So
+#: a commit may exceed `state_bytes` by this multiple of the state, up to this part of it.
 RESULT_FACTOR: Final = 3
 EXTRA_PART: Final = 1.5
 
@@ -112,9 +114,9 @@ EXTRA_PART: Final = 1.5
 def changelog_bytes(spec: TaskDefinition) -> int:
     """Return the space that a changelog needs.
 
-    That is a snapshot, changes of up to twice its size, the next snapshot, and their frames.
+    That is two rounds. Each has the state, as much of changes, and may end with a commit of the largest size.
     """
-    return 4 * spec.state_bytes + CHANGES_BYTES
+    return int(2 * (3 + EXTRA_PART) * spec.state_bytes) + 2 * PAUSE_BYTES
 
 
 class TaskChangelog:
@@ -137,21 +139,21 @@ class TaskChangelog:
         self.limit = CommitLimit()
         #: the number of the last commit that this run has sent, even if it was not read back
         self.last_sent = 0
-        self._needs_snapshot = False
+        self.rounds = reader.rounds
+        self._needs_copy = False
         self._unmarked = 0
-        #: The size of the parts that the last commit contains in full.
-        self._whole_bytes = 0
-        #: where the last snapshot of this run is in the store; earlier records are not needed
-        self.snapshot_seq = 0
-        #: A commit to report to the voters: every snapshot, and one in every `CHANGES_MAX` commits.
+        self._has_begun_round = False
+        #: Whether the last finished round has only records of this run.
+        self.has_own_round = False
+        #: A commit to report to the voters: the last of each round, and one in every `PAUSE_RECORDS`.
         self.next_mark = 0
         register_invariants(self)
 
     def check_invariants(self) -> None:
         """Assert that the voters learn of commits in time, and only of stored ones."""
         assert self.next_mark <= min(self.state.number, self.last_sent), "an unstored commit is marked"
-        assert self.next_mark or not self.snapshot_seq, "a snapshot is not marked"
-        assert 0 <= self._unmarked < CHANGES_MAX, "too many commits are not marked"
+        assert self.next_mark or not self.has_own_round, "a round is not marked"
+        assert 0 <= self._unmarked < PAUSE_RECORDS, "too many commits are not marked"
 
     @property
     def state(self) -> ChangelogState:
@@ -182,18 +184,11 @@ class TaskChangelog:
             else None
         )
 
-    @property
-    def wants_snapshot(self) -> bool:
-        """Whether the next commit will be a snapshot, so that it should have no increments."""
-        reader = self._reader
-        has_many = reader.changes >= CHANGES_MAX or reader.changes_bytes >= CHANGES_BYTES
-        return self._needs_snapshot or (has_many and reader.changes_bytes >= self._whole_bytes)
-
     async def claim(self, *, skips_forged: bool = False) -> None:
         """Fence all earlier runs, and read what they have committed.
 
         :param skips_forged: whether to skip the stored records with a higher token. None was issued while the
-            lease is valid. The caller has to replace them with a snapshot, because other readers apply them
+            lease is valid. The caller has to replace them with a copy, because other readers apply them
         :raises Fenced: if a later run has begun
         :raises StoreDamaged: if the broker does not keep the records
         """
@@ -205,60 +200,65 @@ class TaskChangelog:
         self._check_fence()
         for _ in range(ATTEMPTS_MAX):
             if await self._write(ChangelogRecord("claim", self._lease.token.number)):
-                self._whole_bytes = self.state.sizes(self.state.parts)[0]
-                self._needs_snapshot = self.state.size_bytes <= LARGE_STATE_BYTES
+                if self.state.size_bytes <= LARGE_STATE_BYTES:
+                    self.rounds.request()
                 return
         raise self._not_stored()
 
     @property
     def events_max(self) -> int:
         """The most input events of the next commit."""
-        return self.limit.events(self._spec.state_bytes - self._whole_bytes)
+        return self.limit.events(self._spec.state_bytes - self.state.size_bytes)
 
-    def request_snapshot(self) -> None:
-        """Make the next commit a snapshot."""
-        self._needs_snapshot = True
+    def request_copy(self) -> None:
+        """Have the next commit repeat the whole state, because the changelog may lack a part of it."""
+        self._needs_copy = True
 
-    def takes_increments(self, parts: SavedParts) -> bool:
-        """Return whether the increments among these parts leave room for outputs.
-
-        They may use half of the space that the full parts leave.
-        """
-        whole, appended = self.state.sizes(parts)
-        return not appended or appended <= (self._spec.state_bytes - whole) // 2
-
-    async def commit(self, parts: SavedParts, outputs: list[OutputBatch]) -> None:
-        """Store a state with its outputs, in one write.
+    async def commit(
+        self, parts: SavedParts, outputs: list[OutputBatch], rewrite: Rewrite, size_bytes: int | None = None
+    ) -> None:
+        """Store a state with its outputs, atomically.
 
         When this returns, every later run finds them. It raises the errors of `claim`.
 
+        :param size_bytes: the size of the state, if the parts contain layers that replace each other
         :raises TooLarge: if they exceed `state_bytes`
         """
-        size, appended = self.state.sizes(parts)
-        self._check_size(size + appended, sum(output.size_bytes for output in outputs))
+        state = self.state
+        size_bytes = state.size_with(parts) if size_bytes is None else size_bytes
+        self._check_size(size_bytes, sum(output.size_bytes for output in outputs))
         token = self._lease.token.number
-        first = next_number(self.state.number, token)
-        make = self.state.snapshot if self.wants_snapshot else self.state.change
-        record = make(token, first, parts, outputs)
-        self._needs_snapshot = False
-        self._whole_bytes = size
+        first = next_number(state.number, token)
+        is_copy = self._needs_copy or not state.number
         for number in range(first, first + ATTEMPTS_MAX):
-            if seq := await self._write(structs.replace(record, number=number)):
-                self._record_commit(record.kind, seq)
+            # If an attempt was applied after all, its increments must not be appended again.
+            parts = state.unchanged() if state.number >= first else parts
+            if is_copy := is_copy or number > first:
+                commit = state.copy(token, number, parts, outputs)
+            else:
+                commit = state.change(token, number, parts, outputs, rewrite)
+            commit.size_bytes = size_bytes
+            before_bytes = self.written_bytes
+            if await self._write_all(commit):
+                stored_bytes = self.written_bytes - before_bytes + FRAME_BYTES
+                self.rounds.record_commit(rewrite, stored_bytes, is_copy=is_copy)
+                self._record_commit(commit)
+                await self._copy.add(commit, stored_bytes, state)
                 return
-            if record.kind == "change":
-                # If the change was applied after all, its increments must not be appended again.
-                has_counted = self.state.number == first
-                record = self.state.snapshot(
-                    token, first, self.state.joined() if has_counted else parts, outputs
-                )
         raise self._not_stored()
 
-    def _record_commit(self, kind: str, seq: int) -> None:
+    async def _write_all(self, commit: Commit) -> bool:
+        for record in commit.records():
+            if not await self._write(record):
+                return False
+        return True
+
+    def _record_commit(self, commit: Commit) -> None:
+        self._needs_copy = False
+        self._has_begun_round |= commit.begins_round
+        self.has_own_round |= commit.ends_round and self._has_begun_round
         self._unmarked += 1
-        if kind == "snapshot":
-            self.snapshot_seq = seq
-        if kind == "snapshot" or self._unmarked >= CHANGES_MAX:
+        if commit.ends_round or self._unmarked >= PAUSE_RECORDS:
             self.next_mark = self.state.number
             self._unmarked = 0
 
@@ -266,7 +266,7 @@ class TaskChangelog:
         size = state_bytes + output_bytes
         limit = self._spec.state_bytes
         extra_bytes = min(RESULT_FACTOR * max(state_bytes, self.state.size_bytes), EXTRA_PART * limit)
-        if state_bytes > limit or size > min(limit + extra_bytes, STATE_BYTES_MAX):
+        if state_bytes > limit or size > limit + extra_bytes:
             was_large = self.state.size_bytes >= limit * EARLIER_STATE_PART
             raise TooLarge(
                 f"the state and outputs of {self._spec.name.election} have {size} bytes, above {limit}",
@@ -281,11 +281,8 @@ class TaskChangelog:
         path = self._route.text
         return StoreDamaged(f"the broker does not return what it stored of {path}", path=path, offset=0)
 
-    async def _write(self, record: ChangelogRecord) -> int:
-        """Append a record, and read the changelog up to it.
-
-        Return its sequence number in the store, or 0 if it is not known to be valid.
-        """
+    async def _write(self, record: ChangelogRecord) -> bool:
+        """Append a record, and read the changelog up to it. Return whether it is known to be valid."""
         self._lease.check()
         data = CHANGELOG_RECORD.encode(record)
         self._written += 1
@@ -298,18 +295,14 @@ class TaskChangelog:
                 self._log.jetstream.uplink.commit_lock if self.limit.is_slow else contextlib.nullcontext()
             ):
                 began = now()
-                seq = await self._log.append(
-                    self._route, batch, producer_id=self._producer_id, token=record.token
-                )
+                await self._log.append(self._route, batch, producer_id=self._producer_id, token=record.token)
                 counts = await self._read_back()
             if counts:
                 self.limit.record_write(len(data) + FRAME_BYTES, now() - began)
                 if self.limit.is_slow:
                     self._log.jetstream.uplink.record_slow_commit()
-                if record.kind != "claim":
-                    await self._copy.add(record, data, self.state)
-                return seq
-        return 0
+                return True
+        return False
 
     async def _read_back(self) -> bool:
         loop = asyncio.get_running_loop()
@@ -361,9 +354,9 @@ class ChangelogTrimmer:
             await self.trim()
 
     async def trim(self) -> None:
-        """Try once to remove what is before the last snapshot."""
+        """Try once to remove what is before the last finished round."""
         changelog = self._changelog
         with contextlib.suppress(*TRANSIENT, StoreUnavailable):
             if self._marked != (mark := changelog.next_mark):
-                await self._log.trim(self._route, changelog.snapshot_seq, changelog.generation, mark)
+                await self._log.trim(self._route, changelog.state.first_position, changelog.generation, mark)
                 self._marked = mark

@@ -16,9 +16,10 @@ from meshfold_consensus.timing import LEASE_S_MAX
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import Fenced, MeshfoldError, StoreDamaged
 from meshfold_core.logs import get_logger
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
-from meshfold_mesh.consumers.checkpoints.records import ChangelogState, commits_between
+from meshfold_mesh.consumers.checkpoints.records import commits_between
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.consumers.failover.changelog import LARGE_STATE_BYTES, TaskChangelog, changelog_bytes
 from meshfold_mesh.consumers.failover.local_copy import LocalCopy
@@ -207,7 +208,7 @@ class FailoverSupervisor(TaskSupervisor):
             checkpoints.lost = await self._restore(changelog, lease, skips_forged=repairs)
             if repairs:
                 # The pending command then computes the state and its outputs again.
-                await checkpoints.replace(changelog.state.joined())
+                await checkpoints.replace(changelog.state.unchanged())
             await checkpoints.count_retired_runners()
             # Sequence numbers will be reused, and readers must not mistake those events for duplicates.
             checkpoints.needs_new_incarnation = checkpoints.lost > 0
@@ -274,13 +275,13 @@ class FailoverSupervisor(TaskSupervisor):
         memory = self._standby.memory
         if memory.number > state.number:
             state.fill_gap(memory)
-            changelog.request_snapshot()
+            changelog.request_copy()
         highest = min(max(reported, state.unreachable, changelog.mark), SKIPPED_MAX)
         if lost := commits_between(state.number, highest):
             self._discard_commits(lost)
             state.number = highest
             state.outputs = []
-            changelog.request_snapshot()
+            changelog.request_copy()
         self._lagging_since = None
         return lost
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.logs import get_logger
+from meshfold_core.operators.layers import Rewrite
 from meshfold_core.operators.state_changes import Increment
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
@@ -128,13 +129,13 @@ class ClaimedTask(NamedTuple):
 
     @property
     def saved(self) -> Mapping[str, bytes]:
-        """The parts of its last checkpoint, without their increments."""
+        """The parts of its last checkpoint."""
         return self.checkpoints.state.parts
 
     async def write(self, parts: Mapping[str, bytes], *, keeps_rest: bool) -> None:
         """Store a checkpoint. A pending part is never kept. It raises the errors of `Checkpoints.commit`."""
         kept: SavedParts = {name: Increment(b"") for name in self.saved if keeps_rest and name != PENDING}
-        await self.checkpoints.commit({**kept, **parts}, [], self.checkpoints.producer_id, 0)
+        await self.checkpoints.commit({**kept, **parts}, [], self.checkpoints.producer_id, 0, Rewrite())
 
 
 class Handover:
@@ -198,7 +199,7 @@ class Handover:
         edited = f"{self._options.name} cannot continue: `key_by` or `key_version` has changed"
         old = [self._tasks[task] for task in task_names(saved.partitions)]
         offsets = completed(
-            [task.definition.offset(task.checkpoints.state.joined()) or ReaderOffset() for task in old]
+            [task.definition.offset(task.checkpoints.state.parts) or ReaderOffset() for task in old]
         )
         if any(event_numbers(offset) != event_numbers(offsets[0]) for offset in offsets):
             raise WiringError(
@@ -248,7 +249,7 @@ class Handover:
             task if task and Assignment.of(task.saved).partitions == saved.partitions else None
             for task in old
         ]
-        offsets = [task and task.definition.offset(task.checkpoints.state.joined()) for task in valid]
+        offsets = [task and task.definition.offset(task.checkpoints.state.parts) for task in valid]
         start = None
         earlier: list[EarlierAssignment] = []
         if any(offset is not None for offset in offsets):
@@ -350,7 +351,7 @@ class Handover:
         for name, task in self._tasks.items():
             if set(task.saved) <= {ASSIGNMENT}:
                 continue
-            own = DeadLetters(routes, task.checkpoints.state.joined(), None, now_ms)
+            own = DeadLetters(routes, task.checkpoints.state.parts, None, now_ms)
             for letter in own.find():
                 if letter.is_shared and self._partitioner is not None:
                     for store in stores:

@@ -93,9 +93,7 @@ def _has_content(saved: Mapping[str, bytes]) -> bool:
 
 
 def _content(checkpoints: Checkpoints) -> dict[str, bytes]:
-    return {
-        name: part for name, part in checkpoints.state.joined().items() if name not in (_FENCE, ASSIGNMENT)
-    }
+    return {name: part for name, part in checkpoints.state.parts.items() if name not in (_FENCE, ASSIGNMENT)}
 
 
 class _Migration(ABC):
@@ -238,7 +236,7 @@ class MigrationToBroker(_Migration):
             and self._is_same_consumer(task)
         ]
         if others and self._disk.state.parts:
-            offset = self._main.offset(self._disk.state.joined())
+            offset = self._main.offset(self._disk.state.parts)
             if offset is None:
                 own = [InputCount(route.address, events=0) for route in self._main.inputs]
             else:
@@ -308,7 +306,7 @@ class MigrationToBroker(_Migration):
         await self._main.end_outputs(self._context, self._disk, [main.producer])
         partitions = [task for name, task in tasks.items() if name != "main" and task.saved]
         await all_of(task.checkpoints.replace({}) for task in partitions)
-        await main.replace(parts)
+        await main.replace(parts, self._disk.state.size_bytes)
         await self._notify_voters("broker", parts, main.token)
         await self._disk.replace({}, self._disk.marker)
         _log.info("the checkpoint of %s has moved from this node's disk to the broker", self._name)
@@ -420,13 +418,14 @@ class MigrationToDisk(_Migration):
             if (fence := _Fence.of(main.saved)) is None:
                 fence = _Fence(token)
                 await main.write(head | fence.parts, keeps_rest=True)
-            await disk.replace(parts, FailoverMarker(False, fence.token))
+            size_bytes = max(main.checkpoints.state.size_bytes, disk.state.size_bytes)
+            await disk.replace(parts, FailoverMarker(False, fence.token), size_bytes)
             _log.info("the checkpoint of %s has moved from the broker to this node's disk", self._name)
             await self._free(tasks, _Fence(fence.token, sorted({*fence.nodes, self._node})))
             return True
 
     async def _free(self, tasks: Mapping[str, ClaimedTask], fence: _Fence) -> None:
-        """Leave one snapshot in the changelogs, or only the fence if each node that has declared
+        """Leave one commit in the changelogs, or only the fence if each node that has declared
         them has its copy.
         """
         main = tasks["main"].checkpoints
@@ -434,4 +433,4 @@ class MigrationToDisk(_Migration):
         is_copied = all(names is not None and names <= set(fence.nodes) for names in writers)
         await main.replace(({} if is_copied else _content(main)) | fence.parts)
         partitions = [task for name, task in tasks.items() if name != "main"]
-        await all_of(task.checkpoints.replace(task.checkpoints.state.joined()) for task in partitions)
+        await all_of(task.checkpoints.replace(task.checkpoints.state.unchanged()) for task in partitions)

@@ -1,7 +1,7 @@
 """Follows the changelog of a large state while another node runs the task, to speed up a takeover.
 
 This is only an optimization. After any error, the standby discards what it has read, and the run reads the
-changelog from the beginning.
+changelog from the beginning. If it falls behind the trimming, it restores the state from the next round.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.checkpoints.records import ChangelogState
+from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.failover.changelog import ChangelogReader
 from meshfold_mesh.durable import DurableLog
 

@@ -119,7 +119,7 @@ class HandlerState:
         outputs: Callable[[], set[str]],
         unreadable: Callable[[], int],
     ) -> None:
-        saved = checkpoints.state.joined()
+        saved = checkpoints.state.parts
         self._context = context
         self._name = name
         self._denied = DeniedInput(context, [route], unreadable)
@@ -161,7 +161,7 @@ class HandlerState:
 
     @property
     def saved(self) -> Mapping[str, bytes]:
-        """The parts of the last checkpoint, without their increments."""
+        """The parts of the last checkpoint."""
         return self._checkpoints.state.parts
 
     @property
@@ -216,9 +216,8 @@ class HandlerState:
 
         # 1. Capture the offset and dead letters. Nothing is awaited, so they are consistent.
         self._is_saving_letters = self.dead.has_unsaved_letters
-        parts = self._capture(whole=checkpoints.wants_snapshot())
-        if checkpoints.wants_snapshot(parts):
-            parts = self._capture(whole=True)
+        rewrite = checkpoints.next_rewrite()
+        parts = self._capture(whole=rewrite.begins)
         waiting = len(self._waiting)
 
         # 2. Wait for what the function has published.
@@ -228,7 +227,7 @@ class HandlerState:
                 await self._wait_for_outputs(addresses)
 
         # 3. Store them in one write.
-        await checkpoints.commit(parts, [], checkpoints.producer_id, 0)
+        await checkpoints.commit(parts, [], checkpoints.producer_id, 0, rewrite)
         self.offset.committed()
         self._is_saving_letters = False
 

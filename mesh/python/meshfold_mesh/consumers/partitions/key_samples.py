@@ -101,7 +101,7 @@ class KeySamples:
 
     def parts(self, saved: Mapping[str, bytes], now_ms: int) -> dict[str, bytes]:
         """Return its parts of the checkpoint that follows one with these parts."""
-        parts = {name: data for name, data in saved.items() if name.startswith(_PART)}
+        parts = {name: saved[name] for name in saved if name.startswith(_PART)}
         for route, recent in self._recent.items():
             if not recent:
                 continue

@@ -15,6 +15,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import GrantDenied, TooLarge
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.logs import get_logger
+from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
@@ -177,7 +178,7 @@ class GraphDefinition(TaskDefinition):
         reports = head.with_positions(reports, checkpoints.producer, 0)
         producer_id = checkpoints.producer_id.with_incarnation(head.incarnation)
         if checkpoints.is_local:
-            await checkpoints.commit(checkpoints.state.joined(), reports, producer_id, 0)
+            await checkpoints.commit(checkpoints.state.unchanged(), reports, producer_id, 0, Rewrite())
         await checkpoints.send(reports, producer_id)
 
     def _plan_rebuild(self, head: TaskHeader, new: NewOffset, now_ns: int) -> None:

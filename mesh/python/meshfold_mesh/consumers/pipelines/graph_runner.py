@@ -16,6 +16,7 @@ from meshfold_core.errors import MeshfoldError, NotLeader, SchemaMismatch
 from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.commit_interval import CommitInterval
@@ -498,6 +499,8 @@ class GraphRunner(TaskRunner):
                 timer_s = self.state.advance()
             if timer_s is not None and self.task.uses_clock:
                 self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
+            if self.task.is_paused() and self.state.has_outputs:
+                self._commit_now()
             if self._has_new_dead_letters:
                 self._commit_in(QUIET_S_MIN)
             if (linger_s := self.state.output_linger_s) is not None:
@@ -510,7 +513,7 @@ class GraphRunner(TaskRunner):
             if commit_s is not None and commit_s <= 0:
                 is_last = self._steps.has_stopped
                 began = loop.time()
-                hurries = self._is_full() or self._steps.is_probing
+                hurries = self._is_full() or self._steps.is_probing or self.task.is_paused()
                 self._is_urgent.clear()
                 async with self._checkpointing:
                     await self._checkpoint()
@@ -534,7 +537,9 @@ class GraphRunner(TaskRunner):
     async def _checkpoint(self) -> None:
         """Take one checkpoint. Reading continues while it is stored."""
         # 1. Capture the offset, state, dead letters and outputs. Nothing is awaited, so they are consistent.
-        parts, outputs = self._capture(self._rewinder.offset_to_save())
+        rewrite = self.checkpoints.next_rewrite()
+        parts, outputs = self._capture(self._rewinder.offset_to_save(), rewrite)
+        is_paused = self.task.is_paused()
         counters = dict(self.state.counters)
         waiting = len(self._waiting)
         read_bytes = self.inputs.done_bytes - self._committed_bytes
@@ -542,13 +547,15 @@ class GraphRunner(TaskRunner):
         self._committed_bytes += read_bytes
         self._committed_events += events
         self._committed_letters = len(self.state.dead)
-        changed_bytes = self.checkpoints.state.changed_bytes(parts) if events else None
+        changed_bytes = (
+            max(0, self.checkpoints.state.changed_bytes(parts) - rewrite.spent_bytes) if events else None
+        )
         self._commit_at = None
         self.check_room()
 
         # 2. Store them in one write.
         with self._size_limit.committing(events):
-            await self.checkpoints.commit(parts, outputs, self.state.producer_id, events)
+            await self.checkpoints.commit(parts, outputs, self.state.producer_id, events, rewrite)
         self.state.offset.committed()
 
         # 3. Notify the waiting callers.
@@ -565,22 +572,26 @@ class GraphRunner(TaskRunner):
             # Record that they are sent, so that no later run sends them again after they have expired.
             self._commit_in(QUIET_S_MIN)
 
-        # 5. Release the inputs.
-        offset = self.state.offset.offset
-        self.inputs.committed(offset)
-        self._pace.committed(offset, changed_bytes)
+        if is_paused or self.checkpoints.rounds.is_hurried:
+            self._commit_now()
 
-    def _capture(self, offset: ReaderOffset | None) -> tuple[SavedParts, list[OutputBatch]]:
-        checkpoints = self.checkpoints
+        # 5. Release the inputs, once all their results are saved.
+        if not is_paused:
+            offset = self.state.offset.offset
+            self.inputs.committed(offset)
+            self._pace.committed(offset, changed_bytes)
+
+    def _capture(self, offset: ReaderOffset | None, rewrite: Rewrite) -> tuple[SavedParts, list[OutputBatch]]:
+        saved = self.checkpoints.state
         self._denied.record(self.commands.gaps, self.state.counters)
-        parts, outputs = self.state.capture(offset, whole=checkpoints.wants_snapshot())
-        if checkpoints.wants_snapshot(parts):
-            parts, more = self.state.capture(offset, whole=True)
-            outputs += more
+        own = self.task.save(rewrite)
         if not self._steps.has_stopped:
-            parts = self._size_limit.enforce(offset, parts, outputs)
-        self.state.leave_room(checkpoints.state.sizes(parts)[0])
-        return {**parts, **self.inputs.parts(checkpoints.state.parts)}, outputs
+            own = self._size_limit.enforce(own)
+        parts, outputs = self.state.capture(own, offset, whole=rewrite.begins)
+        size_bytes = saved.size_with(parts)
+        self._size_limit.record_capture(own, size_bytes)
+        self.state.leave_room(size_bytes)
+        return {**parts, **self.inputs.parts(saved.parts)}, outputs
 
     async def _send(self, outputs: list[OutputBatch], producer_id: ProducerId) -> None:
         declared = {route.address for route in self.spec.outputs}

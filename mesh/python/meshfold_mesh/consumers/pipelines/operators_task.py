@@ -21,6 +21,7 @@ from meshfold_core.model.clocks import ManualClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
+from meshfold_core.operators.layers import Rewrite
 from meshfold_core.operators.savepoints import Savepoints
 from meshfold_core.operators.state_changes import Increment
 from meshfold_mesh.base.fleet_results import require_choice_of_results
@@ -62,6 +63,7 @@ from meshfold_native import (
     OperatorInfo,
     StageInfo,
     has_busy_operator,
+    has_paused_stage,
     has_results,
     is_busy,
     known_routes,
@@ -367,7 +369,7 @@ class OperatorsTask(Task):
         self._undeclared = RouteSelection(
             context.graph, lambda route: route not in self._routes and route not in self._wiring.inner
         )
-        self._kept = {name: data for name, data in context.saved.items() if name.startswith(_KEPT)}
+        self._kept = {name: context.saved[name] for name in context.saved if name.startswith(_KEPT)}
         self._graph = context.graph
         self._counters = context.counters
         self._wiring = wiring
@@ -454,7 +456,7 @@ class OperatorsTask(Task):
         graph = self._graph
         if self._context.dead.is_full:
             return True
-        if self._next_initial() is not None:
+        if self._next_initial() is not None or self.is_paused():
             return False
         inputs = (*self._wiring.inputs, *self._wiring.live_inputs)
         return all(room_for(graph, route) for route in inputs) or not self._makes_room()
@@ -578,7 +580,8 @@ class OperatorsTask(Task):
         if clearing != "changed":
             self._kept = {}
         elif not self._context.is_replay:
-            unchanged = self._operators.unchanged(self.save(whole=True))
+            self._operators.changes.forget()
+            unchanged = self._operators.unchanged(self.save(Rewrite()))
             self._kept = {_KEPT + name: data for name, data in unchanged.items()}
         self._is_cleared = True
 
@@ -596,18 +599,22 @@ class OperatorsTask(Task):
         """See `Task.restore_unchanged`."""
         self._kept = {name.removeprefix(_KEPT): data for name, data in self._kept.items()}
 
+    def is_paused(self) -> bool:
+        """See `Task.is_paused`."""
+        return self.has_windows and has_paused_stage(self._graph)
+
     def is_idle(self) -> bool:
         """See `Task.is_idle`."""
         return not (has_busy_operator(self._graph) or has_results(self._graph))
 
-    def save(self, *, whole: bool) -> SavedParts:
+    def save(self, rewrite: Rewrite) -> SavedParts:
         """Return the state.
 
         :raises WiringError: if an operator's state cannot be saved,
             or events were published that would reach nobody
         """
         graph = self._graph
-        parts = self._save_operators(whole=whole)
+        parts = self._save_operators(rewrite)
         parts |= self._actors.save()
         for route in self._declared.current():
             event = None if route.placeholders or route.shreddable else graph.latest(route)
@@ -622,12 +629,12 @@ class OperatorsTask(Task):
         self._count()
         return {**self._kept} if self._is_cleared else {**parts, **self._kept}
 
-    def _save_operators(self, *, whole: bool) -> dict[str, bytes | Increment]:
+    def _save_operators(self, rewrite: Rewrite) -> dict[str, bytes | Increment]:
         """Save them at a moment at which each failed tick is a dead letter, and the stages have its gap."""
         while True:
             self._actors.collect(self._context.dead)
             with suppress(UncollectedTicks):
-                return self._operators.save(whole=whole, check=self._actors.require_collected)
+                return self._operators.save(rewrite, self._actors.require_collected)
 
     def _count(self) -> None:
         self._actors.report_drops()

@@ -289,7 +289,7 @@ class Rewinder:
 
     def end_if_replayed(self) -> None:
         """End the rewind or the backfill of this run if nothing is left to replay."""
-        if self._steps.has_stopped:
+        if self._steps.has_stopped or self._state.task.is_paused():
             return
         if self._state.rewind is not None:
             self._check_rewind(self._state.rewind)
@@ -321,7 +321,7 @@ class Rewinder:
             if now < self._drained_at + REFILL_S:
                 return
         rebuild.add_unread(rewind, read, unread_ns)
-        if not (self._inputs.push_gaps() and self._inputs.release_results()):
+        if not (self._inputs.push_gaps() and self._inputs.release_results()) or self._state.task.is_paused():
             return
         if self._state.task.is_idle() or now >= self._drained_at + ACTORS_S:
             self._state.kept.end_replay(self._now_ns)

@@ -10,11 +10,12 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
+from meshfold_core.operators.layers import Rewrite
 from meshfold_core.operators.state_changes import Increment, StateChanges
 from meshfold_core.record_codec import NEWEST_LEVEL, Codec, VersionedCodec
 from meshfold_mesh.consumers.pipelines.actor_changes import ActorChanges, ActorDefinition, actor_definitions
@@ -26,6 +27,8 @@ from meshfold_mesh.consumers.pipelines.task import LostState, TaskContext
 from meshfold_native import wall_ns
 
 __all__ = ("SavedOperators", "is_widened", "saved_widths")
+
+T = TypeVar("T")
 
 _log = get_logger("meshfold.mesh")
 
@@ -60,8 +63,8 @@ class _Known(NamedTuple):
 _OPERATORS: Final = Codec("pipeline.operators", dict[str, _Known])
 
 
-def _named(saved: Mapping[str, bytes], prefix: str) -> dict[str, bytes]:
-    return {part.removeprefix(prefix): data for part, data in saved.items() if part.startswith(prefix)}
+def _named(saved: Mapping[str, T], prefix: str) -> dict[str, T]:
+    return {part.removeprefix(prefix): saved[part] for part in saved if part.startswith(prefix)}
 
 
 def saved_widths(saved: Mapping[str, bytes]) -> dict[str, int]:
@@ -94,7 +97,7 @@ class SavedOperators:
         self._graph = graph = context.graph
         saved = context.saved
         self.dependencies = dependencies = Dependencies(graph)
-        self._changes = StateChanges(graph)
+        self.changes = StateChanges(graph)
         #: the operators whose state was dropped, or has to be built, each with the reason
         self.dropped: dict[str, str] = {}
         self._known = {
@@ -112,7 +115,7 @@ class SavedOperators:
         self._definitions = {_DEFINITION + name: _ACTOR_DEFINITION.encode(own) for name, own in after.items()}
         self._definitions |= {_SOURCES + name: own for name, own in stateful.items()}
         changes = ActorChanges(dependencies, before if _PROGRAM in saved else after, after)
-        states = {name: data for name, data in _named(saved, _OPERATOR).items() if data != _NO_STATE}
+        states = {name: own for name, own in _named(saved.pieces, _OPERATOR).items() if own != [_NO_STATE]}
         outdated = set(changes.windows)
         for name, own in stateful.items() if _PROGRAM in saved else ():
             # Level 3 has no digests.
@@ -131,7 +134,7 @@ class SavedOperators:
                 self._restore(name, data)
             elif name in earlier and name not in self._empty:
                 if earlier[name].absent_ns or (name in before and not before[name].timing):
-                    self._retain(name, data, earlier[name])
+                    self._retain(name, b"".join(data), earlier[name])
                 else:
                     _log.info("%s no longer has the operator %s", graph.name, name)
                     removed.append(name)
@@ -166,10 +169,10 @@ class SavedOperators:
             self._definitions[_WIDTHS] = _WIDTHS_RECORD.encode(after, level=NEWEST_LEVEL)
         return {key for key, ns in after.items() if is_widened(before.get(key, 0), ns)}
 
-    def _restore(self, name: str, data: bytes) -> None:
+    def _restore(self, name: str, data: list[bytes]) -> None:
         try:
             if name not in self.dropped:
-                self._changes.restore(name, data)
+                self.changes.restore(name, data)
         except (WiringError, SchemaMismatch, DecodeError) as error:
             if name not in self._empty:
                 self.dropped[name] = error.what + (_KEEP_STATE if isinstance(error, SchemaMismatch) else "")
@@ -192,10 +195,10 @@ class SavedOperators:
             self._known[name] = _Known(known.ends, known.absent_ns or now_ns)
             self._absent[_OPERATOR + name] = data
 
-    def save(self, *, whole: bool, check: Callable[[], object]) -> dict[str, bytes | Increment]:
+    def save(self, rewrite: Rewrite, check: Callable[[], object]) -> dict[str, bytes | Increment]:
         """Return the parts of the state. The parameters and errors are those of `StateChanges.capture`."""
-        states = self._changes.capture(whole=whole, check=check)
+        states = self.changes.capture(rewrite, check)
         parts = {_OPERATOR + name: data for name, data in states.items()}
-        if self._changes.empty_actors:
-            parts[_EMPTY] = _EMPTY_ACTORS.encode(self._changes.empty_actors)
+        if self.changes.empty_actors:
+            parts[_EMPTY] = _EMPTY_ACTORS.encode(self.changes.empty_actors)
         return {**self._absent, **parts, **self._definitions, _PROGRAM: self._program}

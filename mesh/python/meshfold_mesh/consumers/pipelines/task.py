@@ -12,7 +12,9 @@ from meshfold_core.graph import Graph
 from meshfold_core.kernel.consumer_hooks import RemotePort
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold_mesh.consumers.checkpoints.stored_parts import StoredParts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
@@ -139,11 +141,8 @@ class Task(ABC):
         return self._context.graph.advance()
 
     @abstractmethod
-    def save(self, *, whole: bool) -> SavedParts:
-        """Return the state in named parts. Only parts that have changed are written.
-
-        :param whole: return no increments
-        """
+    def save(self, rewrite: Rewrite) -> SavedParts:
+        """Return the state in named parts. Only parts that have changed are written."""
 
     @abstractmethod
     def clear(self, clearing: Clearing) -> None:
@@ -167,6 +166,10 @@ class Task(ABC):
     def restore_unchanged(self) -> None:
         """Have the next checkpoint contain the state that `clear("changed")` has set aside."""
         return
+
+    def is_paused(self) -> bool:
+        """Whether results are due that did not fit into the last step. `run_timers` emits the next ones."""
+        return False
 
     def is_idle(self) -> bool:
         """Whether no actor is working, or has a result that waits."""
@@ -226,7 +229,7 @@ class TaskContext:
 
     graph: Graph
     #: the parts of the last commit; empty for a new task
-    saved: Mapping[str, bytes]
+    saved: StoredParts
     #: saved with the state, and reported to the other candidates
     counters: Counter[str]
     #: saved with the state, too

@@ -23,6 +23,7 @@ from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
+from meshfold_mesh.consumers.checkpoints.stored_parts import StoredParts
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
@@ -69,6 +70,8 @@ BATCH_BYTES_MAX: Final = 512 * 1024
 UNKNOWN_EVENT_BYTES: Final = 16 * 1024
 #: The room for the outputs of one step, if checkpoints have no limit.
 ROOM_BYTES: Final = 2 * 1024 * 1024
+#: The same in any case.
+ROOM_BYTES_MAX: Final = 4 * 1024 * 1024
 #: The counters that a replay must not increase again.
 _COUNTED_ONCE: Final = ("late", "invalid", "missed", "recovered")
 _STAND_INS: Final = ("consumers", "removed")
@@ -93,7 +96,7 @@ class TaskGraph:
         repeats: ResultRepeats | None = None,
         name_of: Callable[[bytes], str] = bytes.hex,
     ) -> None:
-        saved = checkpoints.state.joined() if has_run(checkpoints.state.parts) else {}
+        saved = checkpoints.state.parts if has_run(checkpoints.state.parts) else StoredParts()
         self.spec = spec
         self.head = head
         self.offset = SavedOffset(saved)
@@ -141,7 +144,7 @@ class TaskGraph:
         #: bytes for the outputs of one step. A commit is due when they are used,
         #: so it has at most twice as many
         self.room_bytes = 0
-        self.leave_room(sum(map(len, saved.values())))
+        self.leave_room(checkpoints.state.size_bytes)
         #: the mean size of an event in the last commit that had some, by route
         self._event_bytes = dict.fromkeys(spec.outputs, UNKNOWN_EVENT_BYTES)
         self._lingers_s = {
@@ -349,6 +352,9 @@ class TaskGraph:
         Return the seconds until the next timer, or until the end of a pause.
         """
         now_ns = self._clock.step()
+        if self.task.is_paused() and self.has_outputs:
+            # The next results wait for the checkpoint of these.
+            return 0.0
         due = [at for at in (self.task.run_timers(), self.task.advance()) if at is not None]
         return self.paused_s or ((min(due) - now_ns) / 1e9 if due else None)
 
@@ -380,18 +386,21 @@ class TaskGraph:
         return self.rewind is not None and self.rewind.is_silent
 
     def leave_room(self, state_bytes: int) -> None:
-        """Record how large the state is, without increments."""
+        """Record how large the state is."""
         limit_bytes = self._checkpoints.limit_bytes
-        self.room_bytes = ROOM_BYTES if limit_bytes is None else max(0, limit_bytes - state_bytes) // 4
+        self.room_bytes = (
+            ROOM_BYTES if limit_bytes is None else min(max(0, limit_bytes - state_bytes) // 4, ROOM_BYTES_MAX)
+        )
 
-    def capture(self, offset: ReaderOffset | None, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
+    def capture(
+        self, parts: SavedParts, offset: ReaderOffset | None, *, whole: bool
+    ) -> tuple[SavedParts, list[OutputBatch]]:
         """Return the state, and take the outputs that belong to it.
 
-        :param whole: return no increments
+        :param parts: what `Task.save` has just returned
+        :param whole: add no increments to them
         :raises TooLarge: if there were too many outputs
-        :raises WiringError: if the state cannot be saved
         """
-        parts = self.task.save(whole=whole)
         head = self.head
         outputs = self._take_outputs()
         gaps = self.rebuild.reports_before(outputs, self.kept.backfilled_until_ns)

@@ -10,19 +10,19 @@ from collections.abc import Callable, Generator
 from typing import Final
 
 from meshfold_core.errors import TooLarge
+from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
-from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold_mesh.consumers.checkpoints.records import SavedParts, followed_by
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.durable import ReaderOffset
 
 __all__ = ("WindowSizeLimit",)
 
 #: The parts of `state_bytes` at which a pipeline warns, and at which it stops waiting for origins.
 WARNING_PART: Final = 0.5
 SHED_PART: Final = 0.7
-#: Each round frees up to an eighth of the windows. A result can be larger than the state of its window, so
-#: the next round needs room for its outputs.
-ROUNDS_MAX: Final = 4
+#: Each pass frees up to an eighth of the windows. A result can be larger than the state of its window, so
+#: the next pass needs room for its outputs.
+PASSES_MAX: Final = 4
 OUTPUTS_PART: Final = 0.1
 
 
@@ -38,40 +38,39 @@ class WindowSizeLimit:
         self._checkpoints = checkpoints
         self._limit_bytes = checkpoints.limit_bytes if state.spec.reads_progress else None
         self._is_at_limit = False
+        #: the size of the parts that are not the task's own, such as the offset
+        self._other_bytes = 0
 
-    def enforce(
-        self, offset: ReaderOffset | None, parts: SavedParts, outputs: list[OutputBatch]
-    ) -> SavedParts:
-        """Return the parts to commit in the place of these. Further outputs are appended to `outputs`."""
+    def enforce(self, parts: SavedParts) -> SavedParts:
+        """Return the parts to commit in the place of these, which `Task.save` has returned."""
         self._is_at_limit = False
         if (limit_bytes := self._limit_bytes) is None:
             return parts
-        sizes = self._checkpoints.state.sizes
-        size_bytes, appended_bytes = sizes(parts)
-        if (
-            appended_bytes
-            and self._state.task.has_windows
-            and size_bytes + appended_bytes > SHED_PART * limit_bytes
-        ):
-            # Increments may replace rows or add them, so only the whole state shows its size.
-            parts = self._capture(offset, outputs)
-        if (
-            sizes(parts)[0] > SHED_PART * limit_bytes
-            and self._state.task.has_windows
-            and self._keeps_windows()
-        ):
+        task = self._state.task
+        size_bytes = self._size_with(parts)
+        if size_bytes > SHED_PART * limit_bytes and task.has_windows and self._keeps_windows():
             self._is_at_limit = True
             self._report(is_large=False)
             return parts
-        self._report(is_large=sizes(parts)[0] >= WARNING_PART * limit_bytes)
-        for _ in range(ROUNDS_MAX):
-            if sizes(parts)[0] <= SHED_PART * limit_bytes or not self._state.task.shed():
+        self._report(is_large=size_bytes >= WARNING_PART * limit_bytes)
+        output_bytes = 0
+        for _ in range(PASSES_MAX):
+            if size_bytes <= SHED_PART * limit_bytes or not task.shed():
                 break
             self._is_at_limit = True
-            parts = self._capture(offset, outputs)
-            if sum(output.size_bytes for output in outputs) > OUTPUTS_PART * limit_bytes:
+            parts = followed_by(parts, task.save(Rewrite()))
+            before_bytes, size_bytes = size_bytes, self._size_with(parts)
+            output_bytes += 2 * max(0, before_bytes - size_bytes)
+            if output_bytes > OUTPUTS_PART * limit_bytes:
                 break
         return parts
+
+    def record_capture(self, own: SavedParts, size_bytes: int) -> None:
+        """Record the task's own parts of a checkpoint, and the size of all."""
+        self._other_bytes = size_bytes - self._checkpoints.state.size_with(own)
+
+    def _size_with(self, parts: SavedParts) -> int:
+        return self._checkpoints.state.size_with(parts) + self._other_bytes
 
     @contextlib.contextmanager
     def committing(self, events: int) -> Generator[None]:
@@ -82,11 +81,6 @@ class WindowSizeLimit:
             if self._is_at_limit and events > 1:
                 error.fields["because"] = "step"
             raise
-
-    def _capture(self, offset: ReaderOffset | None, outputs: list[OutputBatch]) -> SavedParts:
-        parts, more = self._state.capture(offset, whole=True)
-        outputs += more
-        return parts
 
     def _report(self, *, is_large: bool) -> None:
         problems = self._state.graph.problems

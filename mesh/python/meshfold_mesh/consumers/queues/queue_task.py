@@ -10,6 +10,7 @@ from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError, Would
 from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.pipelines.task import Clearing, JoinedReports, Task, TaskContext, TaskSpec
@@ -172,7 +173,7 @@ class QueueTask(Task):
         self._entering = list(jobs)
         self._batch = pack_events(jobs)
 
-    def save(self, *, whole: bool) -> dict[str, bytes]:
+    def save(self, rewrite: Rewrite) -> dict[str, bytes]:
         """Return the state."""
         self._dead_letter_exhausted()
         self._result_bytes = 0
