@@ -155,6 +155,8 @@ pub(super) struct Watermarks {
     /// What `after_watermark` has returned at the present time of storage.
     gap_starts: BTreeMap<Writer, i64>,
     pub(super) widen: Widen,
+    /// Whether its stage has windows on event time.
+    pub(super) has_windows: bool,
     /// The keys that may be due early, by writer and the time of its clock.
     early: BTreeSet<(WriterId, i64, Key)>,
     /// The present `News::Clock`, unless it advances a watermark.
@@ -205,6 +207,7 @@ impl Watermarks {
             producer_gaps: Gaps::default(),
             gap_starts: BTreeMap::new(),
             widen: Box::new(|since, until| (since, until)),
+            has_windows: false,
             early: BTreeSet::new(),
             clock_report: None,
             holds: BTreeSet::new(),

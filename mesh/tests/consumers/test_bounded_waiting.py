@@ -56,6 +56,26 @@ async def test_at_the_state_limit_the_oldest_windows_become_final_after_a_warnin
     assert not any("STATE_PARTIAL" in event.taints for event in list(results)[len(forced) :])
 
 
+async def test_a_window_that_has_ended_at_the_state_limit_never_gets_a_clean_result_later(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    start_ns = minutes_ago(10)
+    keys = [f"meter-{number}" for number in range(6000)]
+    worker, meters = await mesh.start("worker", "gateway-1")
+    sums = worker.pipe(ENERGY).tumbling_window("1m", aggregate=mf.sum_())
+    sums.into(RESULTS, name="sums", failover=True, state_bytes=STATE_BYTES)
+    for second in range(4):
+        times = [start_ns + second * SECOND] * len(keys)
+        await meters.publish_many(ENERGY, [1.0] * len(keys), times=times, keys=keys, until="broker")
+        await mesh.advance(5)
+    await meters.publish(ENERGY, 1.0, key=keys[0], time=start_ns + 2 * MINUTE)
+    await mesh.advance(15)
+    results = await meters.history(RESULTS)
+    assert {event.key for event in results} == set(keys)
+    assert all(event.value == 4 or "STATE_PARTIAL" in event.taints for event in results)
+
+
 @pytest.mark.parametrize("ending", ["upload", "retirement"])
 @pytest.mark.parametrize("keys", [10, pytest.param(1000, marks=pytest.mark.soak)])
 async def test_shared_keys_wait_a_day_for_an_offline_site_through_failovers(

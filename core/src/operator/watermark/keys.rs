@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::early::Publication;
 use super::{NOTHING, PORTS, UNKNOWN, Watermarks};
+use crate::gap::Cause;
 use crate::operator::Out;
 use crate::operator::keyed::Key;
 use crate::origin::{BOUNDED, ORDERED, Origin, SHARED, STORE, SUCCESSOR, WRITERS_MAX, WriterId};
@@ -127,7 +128,7 @@ impl Watermarks {
             self.add_writer(key, unread, out);
         }
         if is_new {
-            self.trim(RESTING_MIN.max(self.waiting.len()), 2, key);
+            self.trim(RESTING_MIN.max(self.waiting.len()), 2, key, out);
         }
         floor
     }
@@ -142,16 +143,32 @@ impl Watermarks {
     }
 
     /// Forget the oldest keys with nothing due, as far as there are more than `most`, but not `kept`.
-    fn trim(&mut self, most: usize, attempts: usize, kept: &Key) {
+    fn trim(&mut self, most: usize, attempts: usize, kept: &Key, out: &mut Out) {
         for _ in 0..attempts {
             let oldest = self.keys.iter().next();
             let oldest = oldest.filter(|_| self.keys.len() > self.waiting.len() + most);
             match oldest.map(|(key, entry)| (key.clone(), entry.state.due)) {
-                Some((key, None)) if key != *kept => self.forget(&key),
+                Some((key, None)) if key != *kept => self.forget_resting(&key, out),
                 Some((key, _)) => drop(self.keys.touch(&key)),
                 None => return,
             }
         }
+    }
+
+    /// Forget a key with nothing due. If windows of it have ended before their time, further items would open them again.
+    /// So that range becomes a gap.
+    fn forget_resting(&mut self, key: &Key, out: &mut Out) {
+        let ended = self.keys.get(key).and_then(|entry| entry.state.given_up);
+        let watermark = self.of_key(key);
+        if let Some(ended) = ended.filter(|ended| self.has_windows && *ended > watermark) {
+            self.lose(
+                Cause::StateLimit,
+                key,
+                (watermark.saturating_add(1), ended),
+                out,
+            );
+        }
+        self.forget(key);
     }
 
     /// Make room, if the watermarks have more rows than the stage has. Returns whether they had.
@@ -165,7 +182,7 @@ impl Watermarks {
         if self.writers.len() > resting.max(self.origins.len()) {
             self.shed_writers(out);
         } else if resting > self.origins.len() {
-            self.trim(resting / 2, self.keys.len(), &None);
+            self.trim(resting / 2, self.keys.len(), &None, out);
         } else {
             self.shed_origins(out);
         }

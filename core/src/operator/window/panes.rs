@@ -121,6 +121,7 @@ impl<S: Shape> Windowed<S> {
             expire => clock.horizon = expire.unwrap_or(0),
         }
         let mut watermarks = Watermarks::new(clock);
+        watermarks.has_windows = true;
         watermarks.widen = Box::new(move |since, until| match &frame {
             Some(frame) => frame.ends_between(since, until),
             None => (since, until.saturating_add(gap)),
@@ -433,6 +434,7 @@ impl<S: Shape> Windowed<S> {
         self.forget(number, self.shape.needless(pane.end));
         self.watermarks.finalize(key, pane.end);
         if forced.is_some_and(|taints| taints != 0) {
+            self.watermarks.record_timer(key, pane.end);
             self.watermarks
                 .lose_result(Cause::StateLimit, key, (pane.end, pane.end), out);
         }

@@ -15,8 +15,8 @@ from meshfold_mesh.member.consumer_names import is_valid_name
 
 __all__ = ("PARTITIONS_MAX", "ConsumerOptions")
 
-#: The default and the lowest limit for a state at the broker. A state takes about ten times its saved size in
-#: memory, so the default suits a worker with 512 MiB.
+#: The default and the lowest limit for a state at the broker. A large state takes about ten times its saved
+#: size in memory, so the default suits a worker with 512 MiB.
 STATE_BYTES: Final = 32 * 1024 * 1024
 STATE_BYTES_MIN: Final = 1024 * 1024
 PARTITIONS_MAX: Final = 64

@@ -91,6 +91,6 @@ class WindowSizeLimit:
                 "state",
                 f"its state has more than {WARNING_PART:.0%} of state_bytes. At {SHED_PART:.0%}, its oldest"
                 " windows become final without waiting, and are tainted STATE_PARTIAL",
-                fix="raise state_bytes, or retire the devices that it waits for",
+                fix="raise state_bytes. If its windows wait for devices that will not return, retire those",
                 severity="warning",
             )
