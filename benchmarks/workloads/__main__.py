@@ -18,6 +18,7 @@ from benchmarks.workloads import (
     camera,
     catch_up,
     centre,
+    devices,
     full_store,
     gateways,
     history,
@@ -44,6 +45,8 @@ class _Workload(Protocol):
 WORKLOADS: Final[dict[str, _Workload]] = {
     "readme": readme.measure,
     "idle": readme.measure_idle,
+    "device": devices.measure_device,
+    "producer": devices.measure_producer,
     "gateway-disk": gateways.measure_disk,
     "gateway-traffic": gateways.measure_traffic,
     "modbus": gateways.measure_modbus,
@@ -75,6 +78,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
 #: These take minutes, and vary little.
 RUN_ONCE: Final = (
     "idle",
+    "device",
     "gateway-disk",
     "gateway-traffic",
     "slow-sensor",

@@ -258,7 +258,8 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
     monkeypatch.setattr(metadata, "entry_points", entry_points)
     assert connector_classes.find_class("source", "counter") is Counter
-    monkeypatch.setattr("meshfold_connectors.gateway.runner.POLL_S", 0.05)
+    for name in ("CHECK_S", "SETTLE_S"):
+        monkeypatch.setattr(f"meshfold_connectors.gateway.runner.{name}", 0.05)
     monkeypatch.setattr(Counter, "opened", [])
     monkeypatch.setattr(Memory, "lists", {"first": {}, "second": {}})
     (tmp_path / "line.toml").write_text(COUNTING)

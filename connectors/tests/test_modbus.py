@@ -86,6 +86,18 @@ async def test_a_dead_unit_and_a_wrong_address_spoil_only_their_own_tags(peer: P
             }
 
 
+async def test_the_polls_continue_while_readings_accumulate(
+    peer: Press, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold_connectors.modbus.READ_MAX", 5)
+    await peer.start()
+    source = Modbus(peer.url, tags=[LOAD], every="1ms")
+    async with opened(source):
+        await source.collect(3600)
+        assert source.holds_readings
+        assert len({item.time for item in (await source.read()).items}) == 5
+
+
 async def test_a_setpoint_is_written_once_and_never_late(peer: Press, bench: Harness) -> None:
     setpoint = WriteBinding.logical("gateway", "line", "setpoint", schema=Schema.float(), acknowledged=True)
     await peer.start()

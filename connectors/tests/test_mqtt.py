@@ -392,3 +392,35 @@ async def test_paho_parses_properties_only_if_it_lacks_the_private_names(
         source._connection.client.publish("line/a", b"1", qos=1, properties=properties)
         assert [item.value for item in await read_until(source, bool)] == ["bar"]
         assert (source._connection.client.user_properties is None) == bool(missing)
+
+
+@pytest.mark.parametrize("window", [1, 20])
+async def test_a_broker_with_a_full_window_is_not_kept_waiting(broker: Mosquitto, window: int) -> None:
+    broker.configure("allow_anonymous true", f"max_inflight_messages {window}")
+    await broker.start()
+    source = MqttSource(broker.url, topics=["line/#"], version="3.1.1")
+    async with opened(source), asyncio.timeout(WAIT_S):
+        await broker.publish("line/a", range(200))
+        received: list[Any] = []
+        while len(received) < 200:
+            await source.collect(3600)
+            received += values((await source.read()).items)
+            await source.ack()
+    assert received == list(range(200))
+
+
+async def test_messages_that_have_accumulated_outlast_their_connection(broker: Mosquitto) -> None:
+    await broker.start()
+    source = MqttSource(broker.url, topics=["line/#"])
+    async with opened(source), asyncio.timeout(WAIT_S):
+        await source.read()
+        await broker.publish("line/a", [1])
+        await source.collect(3600)
+        broker.terminate()
+        assert source._connection is not None
+        with pytest.raises(ConnectionError):
+            await source._connection.until(lambda: False)
+        assert values((await source.read()).items) == [1]
+        await source.ack()
+        with pytest.raises(ConnectionError):
+            await source.read()

@@ -211,7 +211,8 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
 async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or_rebuilt(
     bench: Harness, tmp_path: Path, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_connectors.gateway.runner.POLL_S", 0.02)
+    for name in ("CHECK_S", "SETTLE_S"):
+        monkeypatch.setattr(f"meshfold_connectors.gateway.runner.{name}", 0.02)
     catalog = Catalog(tmp_path, certificates)
     edits = {
         f"{info.name}-{parameter.name}-{number}": edit

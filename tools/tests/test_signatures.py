@@ -31,6 +31,8 @@ OTHERS = {
     "Image time",
     "KeyState time",
     "Node wait_s",
+    "NodeAdmin.next_tick seconds",
+    "Publisher.wait_for_published timeout_s",
     "Restart times",
     "Retry times",
     "Route linger",
@@ -68,7 +70,7 @@ def test_no_time_is_only_a_number_and_no_choice_any_text() -> None:
     wrong = [
         f"{call} {name}: {annotation}"
         for call, name, annotation in parameters()
-        if f"{call} {name}" not in OTHERS
+        if f"{call} {name}" not in OTHERS and not call.endswith(".collect")
         if (CHOICES.fullmatch(name) and re.search(r"\bstr\b", annotation))
         or (
             TIMES.fullmatch(name)

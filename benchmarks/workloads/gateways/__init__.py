@@ -49,25 +49,32 @@ def _run(name: str, hertz: int, warm_s: int, seconds: int, *, is_ours: bool) -> 
     return usage
 
 
-def _compare_cpu(case: str, name: str, hertz: int, *, quick: bool) -> Comparison:
+def _compare_cpu(case: str, name: str, hertz: int, *, quick: bool) -> list[Comparison]:
     warm_s, seconds = (1, 1) if quick else (10, 15)
-    ours = _run(name, hertz, warm_s, seconds, is_ours=True).us_each(hertz * seconds)
-    if not shutil.which("telegraf"):
-        return Comparison(case, "µs/event", ours)
-    theirs = _run(name, hertz, warm_s, seconds, is_ours=False).us_each(hertz * seconds)
-    return Comparison(case, "µs/event", ours, "Telegraf", theirs)
+    events = hertz * seconds
+    usage = _run(name, hertz, warm_s, seconds, is_ours=True)
+    has_peer = shutil.which("telegraf")
+    theirs = _run(name, hertz, warm_s, seconds, is_ours=False).us_each(events) if has_peer else 0.0
+    gateway_us = usage.processor_s["gateway"] / events * 1e6
+    written_gb = usage.per_day(usage.written_bytes["gateway"]) / 1e9
+    return [
+        Comparison(f"{case}: gateway's CPU", "µs/event", gateway_us, "Telegraf", theirs),
+        Comparison("the same with broker and voter", "µs/event", usage.us_each(events), "Telegraf", theirs),
+        Comparison("the same: gateway's disk", "GB/day", written_gb),
+    ]
 
 
 def measure_modbus(*, quick: bool) -> list[Comparison]:
     """Poll 1,000 tags each second, and write them to PostgreSQL."""
-    return [_compare_cpu("1,000 Modbus tags to PostgreSQL: CPU", "modbus", TAGS, quick=quick)]
+    return _compare_cpu("1,000 Modbus tags to PostgreSQL", "modbus", TAGS, quick=quick)
 
 
 def measure_mqtt(*, quick: bool) -> list[Comparison]:
     """Write records of eight fields from MQTT to PostgreSQL."""
     return [
-        _compare_cpu(f"MQTT to PostgreSQL, {hertz:,}/s: CPU", "mqtt", hertz, quick=quick)
+        row
         for hertz in (1000, 10)
+        for row in _compare_cpu(f"MQTT to PostgreSQL, {hertz:,}/s", "mqtt", hertz, quick=quick)
     ]
 
 
@@ -77,7 +84,7 @@ def measure_disk(*, quick: bool) -> list[Comparison]:
     rows: list[Comparison] = []
     for name, case in (
         ("means", "1,000 Modbus tags, means, Parquet: gateway's disk"),
-        ("local-means", "the same with local, compressed readings"),
+        ("local-means", "the same with local readings"),
     ):
         usage = _run(name, TAGS, warm_s, seconds, is_ours=True)
         rows.append(Comparison(case, "GB/day", usage.per_day(usage.written_bytes["gateway"]) / 1e9))

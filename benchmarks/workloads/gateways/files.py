@@ -67,7 +67,6 @@ sinks.history = { use = "parquet", of = "means", config.folder = "history" }
 """
 _LOCAL = """
 routes.values.local = true
-routes.values.compress = true
 """
 MESHFOLD: Final = {
     "modbus": _HEADER + _MODBUS + _POSTGRES,

@@ -179,6 +179,10 @@ class InputDevice:
         """See `StampsReadings`."""
         return self._buffer.has_readings or (self._lines is not None and self._lines.is_pending)
 
+    async def collect(self, seconds: float) -> None:
+        """See `CollectsReadings.collect`."""
+        await self._buffer.collect(seconds)
+
     async def read(self) -> Readings:
         """See `Source.read`."""
         return await self._buffer.take()

@@ -219,6 +219,9 @@ class KafkaSource:
 
     replays = True
 
+    #: whether the last `read` has left messages
+    has_backlog = False
+
     def __init__(
         self,
         url: str | Sequence[str],
@@ -297,6 +300,11 @@ class KafkaSource:
         offsets[committed.partition] = max(start, first)
         return TopicPartition(committed.topic, committed.partition, max(start, first))
 
+    async def collect(self, seconds: float) -> None:
+        """See `CollectsReadings.collect`. The library fetches meanwhile."""
+        if not self.has_backlog:
+            await asyncio.sleep(seconds)
+
     async def read(self) -> Readings:
         """See `Source.read`."""
         ids = await self._cluster.call(self._poll, self._consumer)
@@ -326,6 +334,7 @@ class KafkaSource:
         ready = self._received if self._registry is None else takewhile(is_ready, self._received)
         items, taken = self._decoder.decode_batch(ready, lambda message: self._readings_of(message, schemas))
         del self._received[: len(taken)]
+        self.has_backlog = bool(self._received) or len(taken) >= READ_MAX
         return items
 
     def _readings_of(self, message: Any, schemas: Mapping[int, Lookup]) -> list[Reading]:

@@ -24,6 +24,7 @@ from meshfold_connectors.allowed_path import PathSetting
 from meshfold_connectors.endpoint import Endpoint, Reach
 from meshfold_connectors.modbus_blocks import REGISTERS_MAX, Block, blocks_of
 from meshfold_connectors.modbus_tags import Tag, exponent_of, read_tags
+from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_connectors.tls import Tls
 from meshfold_core.durations import Duration, positive_ns, to_seconds
 from meshfold_core.errors import ConfigError, Rejected
@@ -167,6 +168,9 @@ class Modbus:
         #: the units that have responded to their last request of this poll
         self._responsive: set[int] = set()
         self._due_s = time.monotonic()
+        #: the readings for the next `read`, and the error that follows them
+        self._polled: list[Reading] = []
+        self._failure: Exception | None = None
         client = self._client = self._new_client()
         client.set_max_no_responses(sys.maxsize)
         if not await client.connect():
@@ -190,8 +194,30 @@ class Modbus:
         framer = FramerType.RTU if endpoint.scheme == "rtu+tcp" else FramerType.SOCKET
         return AsyncModbusTcpClient(endpoint.host, port=endpoint.port, framer=framer, **options)
 
+    async def collect(self, seconds: float) -> None:
+        """See `CollectsReadings.collect`. The polls continue meanwhile."""
+        end_s = time.monotonic() + seconds
+        try:
+            while (
+                self._failure is None
+                and max(self._due_s, time.monotonic()) < end_s
+                and len(self._polled) < READ_MAX
+            ):
+                await self._poll_all()
+        except Exception as error:  # noqa: BLE001 - `read` raises it after the earlier readings
+            self._failure = error
+
     async def read(self) -> Readings:
         """See `Source.read`."""
+        if not self._polled:
+            if self._failure is not None:
+                raise self._failure
+            await self._poll_all()
+        items, self._polled = self._polled, []
+        self.holds_readings = False
+        return Readings(items)
+
+    async def _poll_all(self) -> None:
         await asyncio.sleep(self._due_s - time.monotonic())
         self._due_s = max(self._due_s + self._every_s, time.monotonic())
         if time.monotonic() > self._relearn_s:
@@ -201,13 +227,13 @@ class Modbus:
         try:
             for block in list(self._blocks):
                 items += await self._poll(block)
+            if all(block.unit in self._silent for block in self._blocks) and all(
+                item.quality != "good" for item in items
+            ):
+                raise ConnectionError(f"no unit at {self.reaches[0].target} responds")
+            self._polled += items
         finally:
-            self.holds_readings = False
-        if all(block.unit in self._silent for block in self._blocks) and all(
-            item.quality != "good" for item in items
-        ):
-            raise ConnectionError(f"no unit at {self.reaches[0].target} responds")
-        return Readings(items)
+            self.holds_readings = bool(self._polled)
 
     async def _poll(self, block: Block) -> list[Reading]:
         async with self._line_lock:

@@ -20,7 +20,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import has_placeholder, name_for, payload_of
-from meshfold_connectors.mqtt_connection import PORTS, Broker, Message, MqttConnection
+from meshfold_connectors.mqtt_connection import IN_FLIGHT_MAX, PORTS, Broker, Message, MqttConnection
 from meshfold_connectors.mqtt_retained import RetainedBarrier
 from meshfold_connectors.mqtt_status import StatusTopic
 from meshfold_connectors.tls import Tls
@@ -140,6 +140,8 @@ class MqttSource:
         self._is_wanted = functools.lru_cache(TOPICS_MAX)(functools.partial(_matches, self._topics))
         self._connection: MqttConnection | None = None
         self._unacknowledged: list[Message] = []
+        #: see `CollectsReadings`
+        self.has_backlog = False
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
@@ -218,14 +220,25 @@ class MqttSource:
                     raise PermissionError(f"the broker rejected the subscription to {topic}: {code}")
         return not self._requests
 
+    async def collect(self, seconds: float) -> None:
+        """See `CollectsReadings.collect`."""
+        assert self._connection is not None
+        # Messages that are left from the last `read` are a backlog, and so are retained ones.
+        if not (self._connection.messages or self._session.loading or self._requests):
+            # The next `read` raises again.
+            with contextlib.suppress(OSError):
+                await self._connection.collect(seconds)
+
     async def read(self) -> Readings:
         """See `Source.read`."""
         connection = self._connection
         assert connection is not None
         self._check_loading(connection)
-        await connection.until(lambda: self._is_readable(connection))
+        if not (connection.messages and connection.has_ended):
+            await connection.until(lambda: self._is_readable(connection))
         messages = self._until_loss(connection.messages)
         items, self._unacknowledged = self._decoder.decode_batch(messages, self._readings_of)
+        self.has_backlog = len(connection.messages) > min(len(self._unacknowledged), IN_FLIGHT_MAX - 1)
         del connection.messages[: len(self._unacknowledged)]
         offset = None
         if not self._requests:

@@ -28,7 +28,7 @@ from meshfold_core.concurrency.tasks import uninterrupted, wait_for_event
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Secret, Setup
 
-__all__ = ("PORTS", "Broker", "Message", "MqttConnection")
+__all__ = ("IN_FLIGHT_MAX", "PORTS", "Broker", "Message", "MqttConnection")
 
 PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
 KEEP_ALIVE_S: Final = 15
@@ -36,6 +36,10 @@ KEEP_ALIVE_S: Final = 15
 #: and that one read of the socket consumes.
 IN_FLIGHT_MAX: Final = 2048
 RECEIVED_BYTES_MAX: Final = 16 * 1024 * 1024
+#: While messages accumulate: the longest pause between two reads of a busy socket, and the shortest silence
+#: which shows that the broker waits for acknowledgements. In seconds.
+GATHER_S: Final = 0.1
+SILENCE_S_MIN: Final = 0.002
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
 _QOS_BITS: Final = 0b110
 
@@ -142,6 +146,8 @@ class MqttConnection:
         #: the messages that have arrived. The consumer removes those that it takes
         self.messages: list[Message] = []
         self._packet_ids = PacketIds()
+        #: the most messages that the broker has sent without an acknowledgement
+        self._window = 1
         #: the broker's responses by the id of the request
         self.answers: dict[int, list[ReasonCode]] = {}
         #: None until the broker has accepted the connection
@@ -244,6 +250,37 @@ class MqttConnection:
             await self._wait_for_socket()
             self.exchange()
 
+    async def collect(self, seconds: float) -> None:
+        """Receive messages for this long, or until the broker's in-flight window seems to be full.
+
+        A broker does not state its window. It seems full if the broker stops sending for 20 times the usual
+        interval, or for twice that interval at the largest number of unacknowledged messages so far.
+        """
+        now = asyncio.get_running_loop().time
+        began_s = arrived_s = now()
+        in_flight = counted = size_bytes = 0
+        while True:
+            self.exchange()
+            if arrived := self.messages[counted:]:
+                counted += len(arrived)
+                in_flight += sum([message.qos > 0 for message in arrived])
+                size_bytes += sum([len(message.payload) for message in arrived])
+                arrived_s = now()
+            self._window = max(self._window, in_flight)
+            interval_s = (arrived_s - began_s) / max(counted, 1)
+            left_s = began_s + seconds - now()
+            if in_flight:
+                intervals = 2 if in_flight == self._window else 20
+                left_s = min(left_s, arrived_s + intervals * interval_s + SILENCE_S_MIN - now())
+            if left_s <= 0 or 4 * counted >= 3 * IN_FLIGHT_MAX or size_bytes >= RECEIVED_BYTES_MAX:
+                return
+            # Half of the remaining window can fill without a wake-up for each message.
+            pause_s = min(GATHER_S, left_s, interval_s * (self._window - in_flight) / 2)
+            if arrived and pause_s > 2 * interval_s:
+                await asyncio.sleep(pause_s)
+            else:
+                await self._wait_for_socket(left_s)
+
     def exchange(self) -> None:
         """Read what has arrived, send what waits, and keep the connection alive."""
         client = self.client
@@ -274,11 +311,16 @@ class MqttConnection:
         connection = self.client.socket()
         return isinstance(connection, ssl.SSLSocket) and connection.pending() > 0
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the connection is closed. Its `messages` can still be read."""
+        return bool(self._ended)
+
     def _check(self, code: int) -> None:
         if code or self._ended:
             raise ConnectionError(f"{self._broker.endpoint.address} {self._ended or 'is not connected'}")
 
-    async def _wait_for_socket(self) -> None:
+    async def _wait_for_socket(self, seconds: float = 1.0) -> None:
         connection = self.client.socket()
         if connection is None:
             return self._check(paho.MQTT_ERR_NO_CONN)
@@ -289,7 +331,7 @@ class MqttConnection:
         if self.client.want_write():
             loop.add_writer(descriptor, is_ready.set)
         try:
-            await wait_for_event(is_ready, 1.0)
+            await wait_for_event(is_ready, min(seconds, KEEP_ALIVE_S / 3))
         finally:
             loop.remove_reader(descriptor)
             loop.remove_writer(descriptor)

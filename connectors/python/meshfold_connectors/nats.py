@@ -143,6 +143,9 @@ class NatsSource:
     :raises ConfigError: if an argument is invalid
     """
 
+    #: whether the last `read` has left messages
+    has_backlog = False
+
     def __init__(
         self,
         url: str,
@@ -224,6 +227,13 @@ class NatsSource:
         headers = message.headers.items() if message.headers else None
         return self._decoder.decode(message.data, message.subject, message.subject, time_ns, headers)
 
+    async def collect(self, seconds: float) -> None:
+        """See `CollectsReadings.collect`."""
+        if self._consumer is None:
+            await self._buffer.collect(seconds)
+        elif not self.has_backlog:
+            await asyncio.sleep(seconds)
+
     async def read(self) -> Readings:
         """See `Source.read`."""
         if self._consumer is None:
@@ -232,6 +242,7 @@ class NatsSource:
         items, messages = self._decoder.decode_batch(self._fetched, self._stored_readings)
         del self._fetched[: len(messages)]
         self._unacknowledged = messages
+        self.has_backlog = bool(self._fetched or (messages and messages[-1].metadata.num_pending))
         numbers = [message.metadata.sequence.stream for message in messages]
         for number in numbers:
             if number == self._seen + 1:

@@ -262,6 +262,10 @@ class OpcUa:
         self._is_converting = True
         return readings
 
+    async def collect(self, seconds: float) -> None:
+        """See `CollectsReadings.collect`."""
+        await self._buffer.collect(seconds)
+
     async def read(self) -> Readings:
         """See `Source.read`."""
         if self._missing and time.monotonic() > self._resubscribe_s:

@@ -6,9 +6,12 @@ Rows and the sink's offset are written in one transaction, which gives exactly-o
 from __future__ import annotations
 
 import contextlib
+import functools
+import math
 import random
 from collections.abc import AsyncGenerator, Sequence
 from datetime import UTC, datetime, timedelta
+from operator import attrgetter
 from typing import Any, Final, cast
 from urllib.parse import unquote
 
@@ -29,7 +32,7 @@ from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import bounds_of, has_window, is_partial, last_updates
+from meshfold_core.model.results import bounds_of, is_partial, last_updates
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.schema.codec import finite
 
@@ -324,15 +327,15 @@ class Postgres:
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
-        has_results = (self.provisional or self._has_results) and any(
-            event.result_id is not None for event in events
-        )
+        has_results = (self.provisional or self._has_results) and _has_any(events, "result_id")
         if has_results and not self._has_results:
             await self._use_columns(self._columns, with_results=True)
-        if self._partial_column not in self._columns and any(map(is_partial, events)):
+        if self._partial_column not in self._columns and any(
+            map(is_partial, filter(attrgetter("taints"), events))
+        ):
             columns = self._columns | {self._partial_column: FLAG_COLUMN}
             await self._use_columns(columns, with_results=self._has_results)
-        if self._bound_columns.values() - self._columns.keys() and any(map(has_window, events)):
+        if self._bound_columns.values() - self._columns.keys() and _has_any(events, "window_end"):
             await self._use_bound_columns()
         planned = self._offset.plan(offset)
         try:
@@ -348,7 +351,8 @@ class Postgres:
                 raise
             if not state.startswith(_ROW_ERRORS):
                 raise self._table_error(error) from None
-            rows = self._rows_of(events)
+            values = self._columns_of(events)
+            rows = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
             if await self._migrate(self._columns, rows):
                 return await self.write(events, offset)
             raise await self._classify(error, rows) from None
@@ -454,9 +458,9 @@ class Postgres:
         self, events: Sequence[Event[Any]], offset: OffsetWrite, before: _RowKey | None
     ) -> _RowKey | None:
         """Insert events if the row `before` still exists. Return the row that was written last."""
-        rows = self._rows_of(events)
-        last_row = (rows[-1][self._layout.time], rows[-1][self._id]) if rows else before
-        document = msgspec.json.encode(rows).decode()
+        columns = self._columns_of(events)
+        last_row = (columns[self._layout.time][-1], columns[self._id][-1]) if events else before
+        document = msgspec.json.encode(list(map(_row_type(*columns), *columns.values()))).decode()
         is_written = await self._connection.fetchval(
             self._insert_with_piece if offset.piece else self._insert,
             *self._owner,
@@ -475,33 +479,39 @@ class Postgres:
             )
         return last_row
 
-    def _rows_of(self, events: Sequence[Event[Any]]) -> list[dict[str, Any]]:
+    def _columns_of(self, events: Sequence[Event[Any]]) -> dict[str, list[Any]]:
+        """Return the values of the rows for each column."""
         layout = self._layout
+        columns: dict[str, list[Any]] | None = layout.table_columns(events)
+        ids = [event.id for event in events]
+        if columns is None:
+            rows = [
+                (event, place, row) for event in events for place, row in enumerate(layout.table_rows(event))
+            ]
+            events = [event for event, _, _ in rows]
+            ids = [f"{event.id}/{place}" if place else event.id for event, place, _ in rows]
+            columns = {name: [row.get(name) for _, _, row in rows] for name in layout.fields}
         # Decoded JSON has neither bytes nor NaN.
-        is_plain = layout.schema.kind == "json"
-        times = {ns: _time_of(ns) for ns in {event.time for event in events}}
-        has_partial = self._partial_column in self._columns
-        rows: list[dict[str, Any]] = []
+        for name, values in () if layout.schema.kind == "json" else list(columns.items()):
+            if layout.schema.kind != "float" or not math.isfinite(sum(filter(None, values))):
+                columns[name] = [_plain(value) for value in values]
+        times_ns = [event.time for event in events]
+        times = {time_ns: _time_of(time_ns) for time_ns in set(times_ns)}
+        columns[layout.time] = [times[time_ns] for time_ns in times_ns]
+        columns[layout.device] = [event.device for event in events]
+        columns[layout.key] = [event.key for event in events]
+        columns[self._id] = ids
+        if self._has_results:
+            result_id, provisional = self._result_columns
+            columns[result_id] = [signed(event.result_id) for event in events]
+            columns[provisional] = [event.provisional for event in events]
+        if self._partial_column in self._columns:
+            columns[self._partial_column] = [is_partial(event) for event in events]
         bound_columns = {bound: name for bound, name in self._bound_columns.items() if name in self._columns}
-        for event in events:
-            bounds = bounds_of(event) if bound_columns else {}
-            for place, row in enumerate(layout.table_rows(event)):
-                for name in () if is_plain else row:
-                    row[name] = _plain(row[name])
-                row[layout.time] = times[event.time]
-                row[layout.device] = event.device
-                row[layout.key] = event.key
-                row[self._id] = f"{event.id}/{place}" if place else event.id
-                if self._has_results:
-                    row.update(
-                        zip(self._result_columns, (signed(event.result_id), event.provisional), strict=True)
-                    )
-                if has_partial:
-                    row[self._partial_column] = is_partial(event)
-                for bound in bounds.keys() & bound_columns.keys():
-                    row[bound_columns[bound]] = _time_of(bounds[bound])
-                rows.append(row)
-        return rows
+        bounds = [bounds_of(event) for event in events] if bound_columns else []
+        for bound, name in bound_columns.items():
+            columns[name] = [_time_of(own[bound]) if bound in own else None for own in bounds]
+        return columns
 
     async def close(self) -> None:
         """See `Sink.close`."""
@@ -509,6 +519,18 @@ class Postgres:
             self._connection.terminate()
         self._connection = None
         self._transaction = None
+
+
+@functools.lru_cache(256)
+def _row_type(*names: str) -> type[msgspec.Struct]:
+    """Return a class that is encoded as a JSON object with these fields, and costs less than a dict."""
+    fields = {f"f{index}": name for index, name in enumerate(names)}
+    return msgspec.defstruct("Row", list(fields), rename=fields, gc=False)
+
+
+def _has_any(events: Sequence[Event[Any]], attribute: str) -> bool:
+    """Return whether an attribute of any event is not None."""
+    return list(map(attrgetter(attribute), events)).count(None) < len(events)
 
 
 def _time_of(time_ns: int) -> datetime:

@@ -12,12 +12,15 @@ import threading
 from collections import deque
 from typing import Final
 
+from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.ports.connectors import Reading, Readings
 
 __all__ = ("READ_MAX", "ReadingBuffer")
 
 #: Readings of one `read`.
 READ_MAX: Final = 4096
+#: Readings of this size do not wait for more.
+READ_BYTES: Final = 4 * 1024 * 1024
 #: Readings that wait, and their size. Further ones are dropped, and show as a gap.
 WAITING_MAX: Final = 65_536
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -34,6 +37,8 @@ class ReadingBuffer:
         self._lock = threading.Lock()
         self._waiting: deque[tuple[Reading, int]] = deque()
         self._size_bytes = 0
+        #: the number of readings at which the event loop is woken
+        self._awaited = 1
         self._dropped = 0
         self._gap = ""
         self._error: BaseException | None = None
@@ -56,8 +61,8 @@ class ReadingBuffer:
                 return
             self._waiting.append((reading, size_bytes))
             self._size_bytes += size_bytes
-            is_first = len(self._waiting) == 1
-        if is_first:
+            is_news = len(self._waiting) == self._awaited or self._size_bytes >= READ_BYTES
+        if is_news:
             self._wake()
 
     def record_gap(self, reason: str) -> None:
@@ -72,6 +77,16 @@ class ReadingBuffer:
     def _wake(self) -> None:
         with contextlib.suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._changed.set)
+
+    async def collect(self, seconds: float) -> None:
+        """See `CollectsReadings.collect`."""
+        self._awaited = READ_MAX
+        self._changed.clear()
+        try:
+            if len(self._waiting) < READ_MAX and self._size_bytes < READ_BYTES and self._error is None:
+                await wait_for_event(self._changed, seconds)
+        finally:
+            self._awaited = 1
 
     async def take(self) -> Readings:
         """Wait for readings, and return the oldest."""

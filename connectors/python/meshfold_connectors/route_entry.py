@@ -39,7 +39,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     retention_events: int | None = None
     latest: bool = False
     linger: str | float | None = None
-    compress: bool = False
+    compress: bool | None = None
     local: bool = False
     max_age: str | float | None = None
 

@@ -138,6 +138,10 @@ class SerialLines:
         """See `StampsReadings`."""
         return self._buffer.has_readings
 
+    async def collect(self, seconds: float) -> None:
+        """See `CollectsReadings.collect`."""
+        await self._buffer.collect(seconds)
+
     async def read(self) -> Readings:
         """See `Source.read`."""
         return await self._buffer.take()

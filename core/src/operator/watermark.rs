@@ -141,6 +141,14 @@ pub(super) struct Arrival {
     pub(super) floor: i64,
 }
 
+/// What the results of a stage are computed from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Results {
+    OfItems,
+    /// Windows on event time.
+    OfWindows,
+}
+
 /// The watermarks of a stage.
 pub(super) struct Watermarks {
     pub(super) clock: Clock,
@@ -155,8 +163,7 @@ pub(super) struct Watermarks {
     /// What `after_watermark` has returned at the present time of storage.
     gap_starts: BTreeMap<Writer, i64>,
     pub(super) widen: Widen,
-    /// Whether its stage has windows on event time.
-    pub(super) has_windows: bool,
+    pub(super) results: Results,
     /// The keys that may be due early, by writer and the time of its clock.
     early: BTreeSet<(WriterId, i64, Key)>,
     /// The present `News::Clock`, unless it advances a watermark.
@@ -207,7 +214,7 @@ impl Watermarks {
             producer_gaps: Gaps::default(),
             gap_starts: BTreeMap::new(),
             widen: Box::new(|since, until| (since, until)),
-            has_windows: false,
+            results: Results::OfItems,
             early: BTreeSet::new(),
             clock_report: None,
             holds: BTreeSet::new(),

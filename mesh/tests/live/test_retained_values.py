@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.node_parts import handler_of, parts_of
 from mesh.tests.support.waiting import until
 from meshfold.core import Action, Event, Route, Schema, Taint, route
 from meshfold.core.errors import TransportTimeout
@@ -223,7 +223,7 @@ async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.bridge.share(STATE).ready(WAIT_S)
         edge.bridge.graph.publish(STATE, 1, key="a")
-        true = parts_of(edge).responder._served["retained"].handler
+        true = handler_of(edge, "retained")
         silent = True
 
         async def answer(sender: Any, query: RetainedQuery) -> RetainedResponse:

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.node_parts import handler_of, parts_of
 from mesh.tests.support.waiting import until
 from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
 from meshfold_mesh.member.member_list import ListedMember, MemberList, MemberListDelta
@@ -91,7 +91,7 @@ async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
         async with mesh.node("panel") as panel:
             identity = parts_of(panel).me.identity
         query = MemberListVersion("", 0, wait=True)
-        answer = asyncio.ensure_future(parts_of(hub).responder._find(ALIVE.name).handler(identity, query))
+        answer = asyncio.ensure_future(handler_of(hub, ALIVE.name)(identity, query))
         await until(waits.is_set)
         await parts_of(operator).voter_client.ask(MEMBER_RETIRE, RetireMember("panel"), WAIT_S)
         await until(lambda: parts_of(hub).trust.is_retired(identity))

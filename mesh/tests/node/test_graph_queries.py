@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.node_parts import handler_of, parts_of
 from mesh.tests.support.raw_calls import raw_call
 from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
@@ -66,7 +66,7 @@ async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
             if name in ("topology", "watermark", "validate"):
                 args = {}
             # Past the broker's fence, which would not even let the question through.
-            handler = parts_of(edge).responder._served[GRAPH.name].handler
+            handler = handler_of(edge, GRAPH.name)
             try:
                 answer = await handler(stranger, GraphQueryRequest(name, args))
             except MeshfoldError as error:
@@ -122,7 +122,7 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
 async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         answered = asyncio.Event()
-        usual = parts_of(hub).responder._served[REPORT.name].handler
+        usual = handler_of(hub, REPORT.name)
 
         async def answer(sender: Identity, asked: ReportQuery) -> Report:
             host = "later" if answered.is_set() else "earlier"

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.node_parts import handler_of, parts_of
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, TransportClosed, WiringError
 from meshfold.mesh import Node
@@ -222,7 +222,7 @@ async def test_a_node_waits_longer_for_a_voter_that_is_slower_than_its_first_que
 ) -> None:
     monkeypatch.setattr(credentials, "KEYS_ASK_S", 0.05)
     async with mesh.node("hub") as hub:
-        answer = parts_of(hub).responder._served[KEYS.name].handler
+        answer = handler_of(hub, KEYS.name)
         asked = 0
 
         async def slowly(sender: Identity, request: FetchKeys) -> Any:

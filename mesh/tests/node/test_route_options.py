@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
+from meshfold_testing.connectors import SimulatedSource
 
 pytestmark = pytest.mark.slow
 
@@ -106,3 +108,20 @@ async def test_durable_readers_of_a_live_route_have_a_problem_until_it_is_stored
     await mesh.advance(5)
     (problem,) = await problems(mesh)
     assert "declares it as a live route" in problem
+
+
+@pytest.mark.parametrize(
+    ("value", "compress", "bytes_min", "bytes_max"),
+    [(21.5, None, 0, 8), (21.5, False, 30, 100), (ORDER, None, len(ORDER), len(ORDER) + 12)],
+)
+async def test_a_source_compresses_numbers_keys_and_times_but_no_text(
+    simulated_mesh: SimulatedMesh, value: Any, compress: bool | None, bytes_min: int, bytes_max: int
+) -> None:
+    route: mf.Route[Any] = mf.route("shop/sales/tags", type(value), retention="7d", compress=compress)
+    shop = await simulated_mesh.start("shop")
+    device = SimulatedSource()
+    await shop.source("tags", device.connector(replays=False), into=route).ready()
+    for number in range(1000):
+        device.send(value, key=f"line-7/press/{number % 10}/temperature")
+    assert bytes_min < await bytes_per_event(simulated_mesh, route) < bytes_max
+    assert [event.value for event in await shop.history(route)] == [value] * 1000

@@ -42,9 +42,9 @@ def queries(monkeypatch: pytest.MonkeyPatch) -> Counter[tuple[str, str, str]]:
     counts = Counter[tuple[str, str, str]]()
     work = Responder._work
 
-    async def counting(responder: Responder, sender: Any, query: Any) -> Any:
+    async def counting(responder: Responder, sender: Any, query: Any, send_part: Any) -> Any:
         counts[sender.name, query.command, responder._me.name] += 1
-        return await work(responder, sender, query)
+        return await work(responder, sender, query, send_part)
 
     monkeypatch.setattr(Responder, "_work", counting)
     return counts

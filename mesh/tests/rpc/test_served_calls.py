@@ -15,7 +15,7 @@ from msgspec import json as msgspec_json
 import meshfold as mf
 from meshfold.core.errors import CallFailed, EncodeError, GrantDenied, Rejected, TransportTimeout
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.protocol.invocations import INVOKE, InvocationRequest
+from meshfold_mesh.protocol.invocations import INVOKE, Invocations, SingleInvocation
 from meshfold_mesh.protocol.raised_errors import RaisedError
 from meshfold_mesh.rpc.call_values import typed_value
 
@@ -99,7 +99,9 @@ async def test_granted_servers_share_concurrent_calls_and_take_over(mesh: Simula
         await guest.call(QUOTE, Order(0))
     with pytest.raises(GrantDenied, match=r'serves = \["pricing/sales/quote"\]'):
         serve_quotes(guest, runs)
-    unchecked = InvocationRequest(QUOTE.request.address, typed_value(QUOTE.request, Order(0), ""), 5, 2**60)
+    unchecked = Invocations(
+        QUOTE.request.address, [SingleInvocation(typed_value(QUOTE.request, Order(0), ""), 5, 2**60)]
+    )
     with pytest.raises(GrantDenied):
         await guest.admin.query(INVOKE, unchecked, node="pricing")
     assert sorted(runs) == list(range(-1, 202))

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from typing import Any, NoReturn
+
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.session import Session
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.voter_services import VoterServices
+from meshfold_security import Identity
 
-__all__ = ("control_of", "parts_of", "services_of", "silent_at")
+__all__ = ("control_of", "handler_of", "parts_of", "services_of", "silent_at")
 
 
 def parts_of(node: Node) -> Session:
@@ -30,3 +34,13 @@ def control_of(voter: Node) -> Control:
 def silent_at(voter: Node) -> list[str]:
     """The names of the members that a voter no longer hears."""
     return [member.name for member in parts_of(voter).voter.silent_members()]
+
+
+def handler_of(node: Node, command: str) -> Callable[[Identity, Any], Awaitable[Any]]:
+    """Return the present handler of a query with a single response, including its access checks."""
+    handler = parts_of(node).responder._served[command].handler
+
+    def no_parts() -> NoReturn:
+        raise AssertionError(f"`{command}` responds in parts")
+
+    return lambda sender, request: handler(sender, request, no_parts)

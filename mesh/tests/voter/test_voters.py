@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.node_parts import handler_of, parts_of
 from mesh.tests.support.sealed_routes import signed
 from mesh.tests.support.voting import NAMES, WAIT_S, Voters
 from mesh.tests.support.waiting import until
@@ -260,7 +260,7 @@ async def test_a_node_waits_longer_for_voters_that_are_slower_than_its_first_que
     asked = list[str]()
     for node in voters.nodes.values():
         responder = parts_of(node).responder
-        answer = responder._served[CHALLENGE.name].handler
+        answer = handler_of(node, CHALLENGE.name)
 
         async def slowly(asker: Identity, request: Empty, answer: Any = answer) -> Any:
             asked.append(asker.name)

@@ -49,7 +49,7 @@ def test_the_program_prints_the_mean_and_its_next_run_continues_the_window(mesh:
         assert printed_by_the_program(3) == [872.0] * 3
 
 
-async def test_the_gateway_writes_the_means_of_a_device(mesh: LocalMesh, tmp_path: Path) -> None:
+async def test_the_gateway_writes_the_means_of_a_device(tmp_path: Path) -> None:
     folder = tmp_path / "gateway"
     folder.mkdir()
     press = ServerProcess(tmp_path)
@@ -60,15 +60,12 @@ async def test_the_gateway_writes_the_means_of_a_device(mesh: LocalMesh, tmp_pat
     command = [sys.executable, "-m", *line.replace(":5020", f":{press.port}").split()]
     try:
         await press.start()
-        async with mesh.node("hub"):
-            with subprocess.Popen(command, cwd=folder) as gateway:  # noqa: ASYNC220
-                try:
-                    await until(
-                        lambda: gateway.poll() is not None or any(folder.glob("history/[!.]*.parquet"))
-                    )
-                    assert gateway.poll() is None
-                finally:
-                    gateway.kill()
+        with subprocess.Popen(command, cwd=folder) as gateway:  # noqa: ASYNC220
+            try:
+                await until(lambda: gateway.poll() is not None or any(folder.glob("history/[!.]*.parquet")))
+                assert gateway.poll() is None
+            finally:
+                gateway.kill()
     finally:
         press.kill()
     row = pyarrow.parquet.read_table(min(folder.glob("history/[!.]*.parquet"))).to_pylist()[0]

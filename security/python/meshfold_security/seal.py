@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from typing import Any, Final, TypedDict
+from typing import Any, Final, Literal, TypedDict
 
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -103,7 +103,7 @@ class BatchFields(TypedDict):
     count: int
     hlc: int
     policy_epoch: int
-    compress: bool
+    compress: bool | Literal["metadata"]
     secrecy: Secrecy
 
 
@@ -186,7 +186,7 @@ class Sealer(ForkGuarded):
         payload: bytes,
         hlc: int,
         policy_epoch: int,
-        compress: bool = False,
+        compress: bool | Literal["metadata"] = False,
         secrecy: Secrecy = "sealed",
         kind: FrameKind = FrameKind.EVENT,
         last: bool = False,
@@ -194,7 +194,7 @@ class Sealer(ForkGuarded):
     ) -> EventFrame:
         """Encrypt and sign a batch. Metadata and payload are encrypted with different keys.
 
-        :param compress: try zstd, for schemas that allow it; the result is used only if it is smaller
+        :param compress: try zstd on both sections, or on the metadata; a larger result is not used
         :param secrecy: the secrecy of the route. `group` omits the signature, so anyone who has the keys
             can forge frames. `none` omits the encryption
         :param kind: `CHUNK` for a part of a batch that is too large for one frame (see `chunks`)
@@ -206,6 +206,7 @@ class Sealer(ForkGuarded):
         flags = _FLAGS[secrecy] | (Flags.LAST if last else 0)
         if compress:
             meta, flags = _smaller(meta, flags, Flags.ZSTD_META)
+        if compress is True:
             payload, flags = _smaller(payload, flags, Flags.ZSTD_PAYLOAD)
         if link:
             meta = link + meta

@@ -22,10 +22,10 @@ async def check_inputs(node: Node, inputs: Callable[[], list[Route[Any]]]) -> No
     """Keep the warning up to date. The voters are queried only about routes that have not been found yet."""
     stored_addresses: set[str] = set()
     while True:
-        await asyncio.sleep(INTERVAL_S)
+        await asyncio.sleep(node.admin.next_tick(INTERVAL_S) - asyncio.get_running_loop().time())
         missing: list[str] = []
         for route in inputs():
-            if route.address in stored_addresses or route.placeholders:
+            if route.address in stored_addresses or route.placeholders or route.local:
                 continue
             # Other components report missing voters and grants.
             with contextlib.suppress(MeshfoldError):

@@ -60,6 +60,7 @@ class GatewayEnvironment:
     :param replace_connector: for tests. It gets the kind, the name and the validated connector of each source
         and sink, and returns the connector to run in its place. The HTTP API is then not served
     :param packages: the installed packages whose templates and connectors a file of the rules may use
+    :param has_mesh: with False, it is an error if the file needs other nodes
     """
 
     effects: Effects
@@ -70,6 +71,7 @@ class GatewayEnvironment:
     variables: Mapping[str, object] = field(default_factory=dict[str, object])
     replace_connector: Callable[[Kind, str, Any], Any] | None = None
     packages: Sequence[str] = ()
+    has_mesh: bool = True
 
 
 class PlannedConnector(NamedTuple):
@@ -144,6 +146,8 @@ class Plan:
         self.since: str | None = None
         with self._at("since"):
             self.since = _since_of(document.since)
+        if not environment.has_mesh:
+            self._require_standalone()
         if self.errors:
             self.network = document.network
             return
@@ -169,6 +173,28 @@ class Plan:
             yield
         except MeshfoldError as error:
             self.errors.append(located(error, f"{self.file}: {where}"))
+
+    def _require_standalone(self) -> None:
+        document = self.document
+        needs = [
+            (f"routes.{name}", "a route that is not local")
+            for name, route in self.routes.items()
+            if not route.local
+        ]
+        for kind, entries in (("sources", document.sources), ("sinks", document.sinks)):
+            needs += [(f"{kind}.{name}", "failover") for name, own in entries.items() if own.failover]
+        needs += [
+            (f"sources.{name}", "a setpoint") for name, own in document.sources.items() if own.setpoints
+        ]
+        needs += [] if document.api is None else [("api", "the HTTP API")]
+        for where, what in needs:
+            local = "set `local = true`, or " if where.startswith("routes.") else ""
+            with self._at(f"{where:.100}"):
+                raise WiringError(
+                    f"{what} needs a mesh",
+                    fix=f"{local}select a node of one with --node or --state-dir",
+                    item="--node",
+                )
 
     def _require(self, need: Reach) -> None:
         self.needs[need] = None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import time
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -29,9 +30,14 @@ from meshfold_mesh.rules.verbs import SELF
 
 __all__ = ("Gateway",)
 
-#: How often the file is polled, in seconds. A change is applied only when two polls agree, so that a
-#: partially written file is never loaded.
-POLL_S: Final = 0.5
+#: The seconds between two checks of the metadata of the files. They are read only after a change. That is
+#: applied only when two readings agree, so that a partially written file is never loaded.
+CHECK_S: Final = 1.0
+SETTLE_S: Final = 0.5
+#: The coarsest resolution of the times of a file, which is that of FAT.
+COARSE_NS: Final = 2 * 10**9
+
+_Stamps = list[tuple[int, ...]]
 
 _log = get_logger("meshfold.gateway")
 
@@ -137,26 +143,33 @@ class Gateway(GatewayLifecycle):
         named = {} if plan is None else plan.connector_files.digests | plan.actor_files.digests
         return named | {self._file: self._digest}
 
+    def report_refusal(self, node: Node) -> None:
+        """Update the problem of a rejected file. Call it before a node starts, so that it is never ready."""
+        # An edit can reach all running gateways at once, which must not take them out of service.
+        subject = "gateway file" if self._has_run_file else f"gateway file{REJECTED}"
+        if self.refusal is None:
+            node.bridge.graph.problems.clear(subject)
+        else:
+            text = f"the change of {self._file.name} is not applied, and the version before it runs"
+            node.bridge.graph.problems.report(subject, f"{text}: {self.refusal}")
+
     async def _follow(self, node: Node, installation: Installation, stop: asyncio.Event) -> None:
         assert self._saved is not None
         problems = node.bridge.graph.problems
         last = self._seen()
         saved = None
+        stamps = None
         while self._fallback is None:
-            # An edit can reach all running gateways at once, which must not take them out of service.
-            subject = "gateway file" if self._has_run_file else f"gateway file{REJECTED}"
             save = partial(self._saved.save, self.plan.data, self.plan.contents, self._refused_name)
             if saved != (self.plan, self._refused_name) and await self._save(problems, save):
                 saved = self.plan, self._refused_name
-            if self.refusal is None:
-                problems.clear(subject)
-                self._has_run_file = True
-            else:
-                text = f"the change of {self._file.name} is not applied, and the version before it runs"
-                problems.report(subject, f"{text}: {self.refusal}")
-            if await wait_for_event(stop, POLL_S):
-                return
+            self.report_refusal(node)
+            self._has_run_file |= self.refusal is None
             seen = self._seen()
+            is_settled = last == seen and saved == (self.plan, self._refused_name)
+            stamps = await _wait_for_change(node, list(seen), stamps if is_settled else None, stop)
+            if stop.is_set():
+                return
             present = await asyncio.to_thread(_digests_of, list(seen))
             if present == last != seen:
                 try:
@@ -173,6 +186,34 @@ class Gateway(GatewayLifecycle):
         self.refusal = None
         self._refused_name = ""
         _log.info("the change of %s is applied", self._file)
+
+
+async def _wait_for_change(
+    node: Node, paths: list[Path], stamps: _Stamps | None, stop: asyncio.Event
+) -> _Stamps | None:
+    """Wait until the metadata of the files differs from `stamps`, or briefly without them.
+
+    Return the metadata, or None if a further change might leave it as it is.
+    """
+    loop = asyncio.get_running_loop()
+    while not await wait_for_event(
+        stop, SETTLE_S if stamps is None else node.admin.next_tick(CHECK_S) - loop.time()
+    ):
+        if (present := _stamps_of(paths)) != stamps:
+            is_recent = any(own and 0 <= time.time_ns() - own[0] < COARSE_NS for own in present)
+            return None if is_recent else present
+    return None
+
+
+def _stamps_of(paths: list[Path]) -> _Stamps:
+    stamps: _Stamps = []
+    for path in paths:
+        try:
+            status = path.stat()
+            stamps.append((status.st_ctime_ns, status.st_mtime_ns, status.st_size, status.st_ino))
+        except (OSError, ValueError):
+            stamps.append(())
+    return stamps
 
 
 def _digests_of(paths: list[Path]) -> dict[Path, bytes]:

@@ -36,6 +36,7 @@ from typing import Any, Final, Protocol, Self, TypeVar
 from meshfold_core.concurrency.exception_log import ExceptionLog, Redact
 from meshfold_core.concurrency.problem_log import REJECTED, LoggingSink
 from meshfold_core.concurrency.tasks import Backoff, cancel_and_wait, wait_despite_cancellation
+from meshfold_core.concurrency.tick import Tick
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.logs import get_logger
 
@@ -112,6 +113,7 @@ class Scope:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop() if parent is None else parent.loop
         self._path: str = name if parent is None else f"{parent._path}/{name}"
         self._parent = parent
+        self.tick: Tick = Tick(self.loop) if parent is None else parent.tick
         self._problems: ProblemSink = LoggingSink(name) if problems is None else problems
         self._exceptions = exceptions
         self._on_failure = on_failure
@@ -253,24 +255,25 @@ class Scope:
     def every(
         self,
         name: str,
-        seconds: float,
+        seconds: float | Callable[[], float],
         step: Callback,
         *,
         at_once: bool = True,
         problem: str = "",
         quiet: Errors = (),
     ) -> asyncio.Task[object]:
-        """Spawn a task that runs an `attempt` periodically, sleeping for `seconds` after each.
+        """Spawn a task that runs an `attempt` periodically, at the times of `tick`.
 
+        :param seconds: the period, or a function that returns the next one
         :param at_once: if False, sleep before the first attempt
         """
 
         async def repeat() -> None:
-            if not at_once:
-                await asyncio.sleep(seconds)
-            while True:
+            if at_once:
                 await self.attempt(name, step, problem=problem, quiet=quiet)
-                await asyncio.sleep(seconds)
+            while True:
+                await self.tick.sleep(seconds() if callable(seconds) else seconds)
+                await self.attempt(name, step, problem=problem, quiet=quiet)
 
         return self.spawn(name, repeat())
 

@@ -181,6 +181,27 @@ class Layout:
             self.log_omitted(event.route.text, rows[0], self.fields)
         return rows
 
+    def table_columns(self, events: Sequence[Event[Any]]) -> dict[str, list[Any]] | None:
+        """Return `table_rows` in columns, or None unless the events have scalar or JSON values.
+
+        A missing field is None.
+        """
+        if self.schema.kind in _SCALARS:
+            has_values = None not in [event.payload for event in events]
+            return {"value": [event.value for event in events]} if has_values else None
+        if self.schema.kind != "json":
+            return None
+        payloads = b",".join([event.payload or b"null" for event in events])
+        values: list[Any] = msgspec.json.decode(b"[%b]" % payloads)
+        if len(values) != len(events):
+            return None
+        if not self._is_record:
+            return {"value": values}
+        records = [value or {} for value in values]
+        if not self._has_warned and events:
+            self.log_omitted(events[0].route.text, dict.fromkeys(set[str]().union(*records)), self.fields)
+        return {name: [record.get(name) for record in records] for name in self.fields}
+
     def log_omitted(self, route: str, record: Mapping[str, Any], declared: Mapping[str, Any]) -> None:
         """Log a warning, once, if a record has a field that is not declared."""
         if not self._has_warned and not record.keys() <= declared.keys():

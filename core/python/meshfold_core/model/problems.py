@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple
 from meshfold_core.concurrency.problem_log import ProblemLog
 from meshfold_core.model.arguments import check_choice
 
-__all__ = ("OpenProblem", "Problems")
+__all__ = ("OpenProblem", "Problems", "watch_problems")
 
 #: The maximum number of open problems, and the maximum length of a subject, text or fix.
 PROBLEMS_MAX: Final = 4096
@@ -34,6 +34,7 @@ class _Shared:
     def __init__(self, log: ProblemLog | None) -> None:
         self.lock = threading.RLock()
         self.log = log
+        self.on_change: Callable[[], object] = lambda: None
         #: keyed by the reporting part and the subject, oldest report first
         self.open: dict[tuple[object, str], OpenProblem] = {}
         #: the keys of the warnings among them, in the same order
@@ -60,6 +61,7 @@ class _Shared:
             for key in keys:
                 if (problem := self.pop(key)) is None:
                     continue
+                self.on_change()
                 if len(self.open) == len(self.warnings):
                     self.evicted.pop("error", None)
                 if not self.open:
@@ -124,7 +126,8 @@ class Problems:
         with shared.lock:
             if self._closed:
                 return
-            shared.pop(key)
+            if shared.pop(key) is None:
+                shared.on_change()
             shared.open[key] = problem
             if severity == "warning":
                 shared.warnings[key] = None
@@ -184,6 +187,11 @@ class Problems:
             self._closed = True
             keys = [key for key in self._shared.open if key[0] is self._key]
         self._shared.remove(keys, stopped=True)
+
+
+def watch_problems(problems: Problems, on_change: Callable[[], object]) -> None:
+    """Call a function, in any thread, when a problem opens or clears. It replaces the previous one."""
+    problems._shared.on_change = on_change  # pyright: ignore[reportPrivateUsage]
 
 
 def _line(problem: OpenProblem) -> str:

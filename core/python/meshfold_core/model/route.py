@@ -48,7 +48,7 @@ class _Declared(NamedTuple):
     retention_events: int | None = None
     latest: bool = False
     linger: str | None = None
-    compress: bool = False
+    compress: bool | None = None
     local: bool = False
     max_age: str | None = None
 
@@ -62,7 +62,7 @@ class _StorageOptions(TypedDict, total=False):
     retention_events: int | None
     latest: bool
     linger: Duration | None
-    compress: bool
+    compress: bool | None
     local: bool
     max_age: Duration | None
 
@@ -136,8 +136,8 @@ class Route(RouteBase, Generic[T]):
         return self._declared.linger
 
     @property
-    def compress(self) -> bool:
-        """Whether a producer compresses its batches."""
+    def compress(self) -> bool | None:
+        """Whether a producer compresses its batches, or None for the default."""
         return self._declared.compress
 
     @property
@@ -332,7 +332,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     retention_events: int | None = None,
     latest: bool = False,
     linger: Duration | None = None,
-    compress: bool = False,
+    compress: bool | None = None,
     local: bool = False,
     max_age: Duration | None = None,
     plane: str = "read",
@@ -369,8 +369,9 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         share one frame, which saves space on disk and bandwidth between sites. They are buffered in memory,
         so a crash loses them. Closing the node, or waiting for `reached`, flushes them immediately
     :param compress: compress each batch before it is encrypted. Do not enable this if attacker-controlled
-        text can share a batch with secrets, because the compressed size would leak them. Only the producer
-        needs this option
+        text can share a batch with secrets, because the compressed size would leak them. By default, only
+        sources compress, and only their keys, their times and values that are numbers. False prevents that.
+        Only the producer needs this option
     :param local: store the events only on the disk of the node that publishes them, within the same limits
         of retention. The handlers, pipelines and sinks of that node can read them, and nothing is sent
     :param max_age: how old an event with its own `time` is at most when it is published, such as `"30s"`.
@@ -408,12 +409,16 @@ def _validate(
     retention_events: int | None,
     latest: bool,
     linger: Duration | None,
-    compress: bool,
+    compress: bool | None,
     local: bool,
     *,
     max_age: Duration | None,
 ) -> _Declared:
-    for name, flag in (("latest", latest), ("compress", compress), ("local", local)):
+    for name, flag in (
+        ("latest", latest),
+        ("compress", False if compress is None else compress),
+        ("local", local),
+    ):
         if type(flag) is not bool:
             raise WiringError(f"{name} cannot be {flag!r:.80}", fix="use True or False", item=name)
     for name, limit, valid in (

@@ -268,7 +268,8 @@ class Fold(ABC):
             self.save(whole=False)
         sizes = self._layer_sizes or {}
         if self._changed is None:
-            self._sizes, self._size_bytes = {}, 0
+            self._sizes = {}
+            self._size_bytes = 0
         for key in self._changed or ():
             self._size_bytes -= self._sizes.pop(key, 0)
         self._size_bytes += sum(size - self._sizes.get(key, 0) for key, size in sizes.items())

@@ -15,6 +15,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.ports.message_budget import MessageBudget
 
 __all__ = (
+    "CollectsReadings",
     "DeletesEvents",
     "Reading",
     "Readings",
@@ -196,6 +197,27 @@ class Source(Protocol):
 
     async def close(self) -> None:
         """Disconnect. This is also called after an `open` that failed or was cancelled."""
+        ...
+
+
+@runtime_checkable
+class CollectsReadings(Protocol):
+    """A source that knows how long its readings can wait. A steady one is committed once a second.
+
+    The node reads from other sources again after 50 ms, because their peer may wait for `ack`.
+    If one `read` may not return all that has accumulated, set an attribute `has_backlog` while more is left.
+
+    >>> from meshfold.connectors import CollectsReadings, MqttSource
+    >>> isinstance(MqttSource("mqtt://broker.local", topics=["plant/#"]), CollectsReadings)
+    True
+    """
+
+    async def collect(self, seconds: float) -> None:
+        """Let readings accumulate for the next `read`, for at most this long. It is called after `ack`.
+
+        Return earlier if the peer would be slowed down or lose readings, or if no more can arrive in time.
+        Leave errors to `read`, unless no reading is lost with the connection.
+        """
         ...
 
 

@@ -7,7 +7,10 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Literal, NamedTuple, Protocol
 
-__all__ = ("Message", "MessageHandler", "Subscribed", "Transport", "TransportEvent")
+__all__ = ("PART_SUFFIX", "Message", "MessageHandler", "Subscribed", "Transport", "TransportEvent")
+
+#: The parts that precede a response are sent to its subject with this suffix.
+PART_SUFFIX = "+"
 
 
 class Message(NamedTuple):

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::early::Publication;
-use super::{NOTHING, PORTS, UNKNOWN, Watermarks};
+use super::{NOTHING, PORTS, Results, UNKNOWN, Watermarks};
 use crate::gap::Cause;
 use crate::operator::Out;
 use crate::operator::keyed::Key;
@@ -160,7 +160,9 @@ impl Watermarks {
     fn forget_resting(&mut self, key: &Key, out: &mut Out) {
         let ended = self.keys.get(key).and_then(|entry| entry.state.given_up);
         let watermark = self.of_key(key);
-        if let Some(ended) = ended.filter(|ended| self.has_windows && *ended > watermark) {
+        if let Some(ended) =
+            ended.filter(|ended| self.results == Results::OfWindows && *ended > watermark)
+        {
             self.lose(
                 Cause::StateLimit,
                 key,

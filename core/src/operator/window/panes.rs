@@ -29,7 +29,7 @@ use crate::operator::outages::Outages;
 use crate::operator::producers::{Usage, party_of};
 use crate::operator::sorted::Sorted;
 use crate::operator::watermark::{
-    self, Arrival, Beat, Clock, NOTHING, UNKNOWN, Waiting, Watermarks,
+    self, Arrival, Beat, Clock, NOTHING, Results, UNKNOWN, Waiting, Watermarks,
 };
 use crate::operator::{BuildError, Item, Lead, Operator, Out, Table, load_extended, save_extended};
 use crate::origin::{Origin, SHARED, digest};
@@ -121,7 +121,7 @@ impl<S: Shape> Windowed<S> {
             expire => clock.horizon = expire.unwrap_or(0),
         }
         let mut watermarks = Watermarks::new(clock);
-        watermarks.has_windows = true;
+        watermarks.results = Results::OfWindows;
         watermarks.widen = Box::new(move |since, until| match &frame {
             Some(frame) => frame.ends_between(since, until),
             None => (since, until.saturating_add(gap)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
 from meshfold_core.concurrency.blocking import reject_in_loop
@@ -13,7 +13,7 @@ from meshfold_core.errors import TransportTimeout, WiringError
 from meshfold_core.guesses import explain_guesses
 from meshfold_mesh.base.unawaited_errors import ErrorWatch
 
-__all__ = ("Reply", "SharedWait", "is_running_loop", "iterate_in")
+__all__ = ("DeferredReply", "Reply", "is_running_loop", "iterate_in")
 
 T = TypeVar("T")
 
@@ -40,13 +40,17 @@ class Reply(Generic[T]):
     """
 
     def __init__(
-        self, work: Coroutine[Any, Any, T] | asyncio.Future[T], loop: asyncio.AbstractEventLoop
+        self,
+        work: Coroutine[Any, Any, T] | asyncio.Future[T] | concurrent.futures.Future[T],
+        loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._loop = loop
         self._task: asyncio.Future[T] | None = None
         self._future: concurrent.futures.Future[T] | None = None
         if isinstance(work, asyncio.Future):
             self._task = work
+        elif isinstance(work, concurrent.futures.Future):
+            self._future = work
         elif is_running_loop(loop):
             self._task = loop.create_task(work)
         else:
@@ -96,71 +100,22 @@ class Reply(Generic[T]):
             raise TransportTimeout(f"no result within {timeout} s", timeout_s=timeout) from None
 
 
-class SharedWait:
-    """One wait on behalf of many calls. It begins in the next iteration of the running event loop.
+class DeferredReply(Reply[T]):
+    """A value that is returned after a wait. The wait begins only when somebody asks for the value."""
 
-    It is cancelled only when all of its callers are.
-    """
-
-    def __init__(self, wait: Callable[[], Awaitable[object]], loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._callers: list[asyncio.Future[None]] = []
-        self._replies = 0
-        self._task = loop.create_task(self._run(wait))
-        # This also covers a task that is cancelled before it begins.
-        self._task.add_done_callback(self._wake_callers)
-        self._watch_for_error()
-
-    def _watch_for_error(self) -> None:
-        self._watch = ErrorWatch(self._loop)
-        self._task.add_done_callback(self._watch)
-
-    async def _run(self, wait: Callable[[], Awaitable[object]]) -> None:
-        try:
-            await wait()
-        finally:
-            self._wake_callers()
-            # Otherwise the traceback of an error keeps this wait alive, which delays logging it.
-            del self
-
-    def _wake_callers(self, _: object = None) -> None:
-        callers, self._callers = self._callers, []
-        for caller in callers:
-            if not caller.done():
-                caller.set_result(None)
-
-    def __await__(self) -> Generator[Any, None, None]:
-        self._watch.mark_awaited()
-        self._task.remove_done_callback(self._watch)
-        if not self._task.done():
-            self._callers.append(woken := self._loop.create_future())
-            try:
-                yield from woken
-            except asyncio.CancelledError:
-                self._replies -= 1
-                self._watch.mark_awaited()
-                if not self._replies:
-                    self._task.cancel()
-                elif all(caller.done() for caller in self._callers):
-                    self._watch_for_error()
-                raise
-        self._task.result()
-
-    def reply(self, value: T) -> Reply[T]:
-        """Return a reply that has this value when the wait has ended, or the error of the wait."""
-        self._replies += 1
-        return _SharedReply(self, value)
-
-
-class _SharedReply(Reply[T]):
-    _future = None
-
-    def __init__(self, wait: SharedWait, value: T) -> None:
+    def __init__(self, wait: Callable[[], Reply[None]], value: T, loop: asyncio.AbstractEventLoop) -> None:
         self._wait = wait
         self._value = value
+        self._loop = loop
 
     def __await__(self) -> Generator[Any, None, T]:
-        yield from self._wait.__await__()
+        yield from self._wait().__await__()
+        return self._value
+
+    def result(self, timeout: Duration | None = None) -> T:
+        """See `Reply.result`."""
+        reject_in_loop("result()", "await the reply. The call itself continues", self._loop)
+        self._wait().result(timeout)
         return self._value
 
 

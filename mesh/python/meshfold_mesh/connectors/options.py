@@ -13,7 +13,7 @@ from meshfold_core.errors import WiringError
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.position import Position
 from meshfold_core.model.route import Route, check_route, max_age_ns
-from meshfold_core.ports.connectors import Sink, Source, TakesSetpoints
+from meshfold_core.ports.connectors import CollectsReadings, Sink, Source, TakesSetpoints
 from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.connectors.side_routes import quality_route
 from meshfold_mesh.consumers.options import ConsumerOptions
@@ -24,6 +24,9 @@ __all__ = ("SinkOptions", "SourceOptions", "election_of")
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 IDS_MAX: Final = 10_000_000
 LINGER_S_MAX: Final = 60.0
+#: The default linger of a source that has `CollectsReadings`, and that of the others.
+STEADY_LINGER_S: Final = 1.0
+PROMPT_LINGER_S: Final = 0.05
 
 
 def election_of(name: str) -> str:
@@ -56,7 +59,7 @@ class SourceOptions:
         into: Route[Any],
         *,
         failover: bool = False,
-        linger: Duration = "50ms",
+        linger: Duration | None = None,
         silent_after: Duration | None = None,
         ahead_max: Duration | None = "1m",
         behind_max: Duration | None = "3650d",
@@ -71,7 +74,8 @@ class SourceOptions:
         quality_route(into)
         if type(ids_max) is not int or not 1 <= ids_max <= IDS_MAX:
             raise WiringError(f"ids_max cannot be {ids_max!r}", fix=f"use 1 to {IDS_MAX}", item="ids_max")
-        linger_s = to_seconds(linger, "linger")
+        default_s = STEADY_LINGER_S if isinstance(source, CollectsReadings) else PROMPT_LINGER_S
+        linger_s = default_s if linger is None else to_seconds(linger, "linger")
         if not 0 <= linger_s <= LINGER_S_MAX:
             raise WiringError(f"linger cannot be {linger!r}", fix="use at most a minute", item="linger")
         if into.linger is not None:
@@ -151,7 +155,7 @@ class SinkOptions:
 
     consumer: ConsumerOptions
     route: Route[Any]
-    #: How writes are batched and retried. The runner replaces the function.
+    #: How writes are batched and retried. Its function is not used.
     calls: HandlerSpec
     timeout_s: float
 
@@ -173,7 +177,7 @@ class SinkOptions:
         """Validate the arguments. It raises `WiringError` as documented for `Node.sink`."""
         _check(name, sink, Sink, of)
         batch = getattr(sink, "batch", 1000) if batch is None else batch
-        linger = getattr(sink, "linger", "100ms") if linger is None else linger
+        linger = getattr(sink, "linger", 0) if linger is None else linger
         spec = HandlerSpec.of(
             len, name, 1, retry, batch, linger, provisional=getattr(sink, "provisional", False)
         )

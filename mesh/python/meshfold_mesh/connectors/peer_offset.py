@@ -96,7 +96,8 @@ class PeerOffsetWriter:
         if isinstance(part, Increment):
             hasher = hasher.copy()
         else:
-            stored, hasher = b"", hashlib.sha256()
+            stored = b""
+            hasher = hashlib.sha256()
         hasher.update(layer)
         self._next = stored + layer, hasher
         return self._next[0]

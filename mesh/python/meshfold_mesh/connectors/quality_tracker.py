@@ -5,7 +5,7 @@ Invariant: each change in a tag's quality is returned exactly once, and nothing 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
 __all__ = ("TAGS_MAX", "QualityChange", "QualityTracker")
@@ -59,6 +59,15 @@ class QualityTracker:
             self._heard_s[key] = now_s
         was_bad = self.not_good.pop(key, None) is not None
         return QualityChange(key, "good", "", time_ns) if is_followed or was_bad else None
+
+    def heard_again(self, keys: Sequence[str | None], now_s: float) -> bool:
+        """Record good readings if that changes no quality. Return whether it did."""
+        if not self._follows_good:
+            return self.not_good.keys().isdisjoint(keys)
+        heard_s = dict.fromkeys(keys, now_s)
+        if is_known := heard_s.keys() <= self._heard_s.keys():
+            self._heard_s.update(heard_s)
+        return is_known
 
     def failed(self, change: QualityChange) -> QualityChange | None:
         """Record that a tag is not good."""

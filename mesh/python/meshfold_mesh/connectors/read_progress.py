@@ -11,11 +11,12 @@ from typing import Final
 
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.ports.connectors import Source
+from meshfold_mesh.connectors.options import PROMPT_LINGER_S
 from meshfold_mesh.durable.writing.progress_reporter import ABSENT_S
 
 __all__ = ("BACKLOG_READINGS", "ReadProgress")
 
-#: A read that returns this many readings indicates a backlog.
+#: A read that returns this many readings indicates a backlog, unless they have accumulated for long.
 BACKLOG_READINGS: Final = 500
 #: A read that waits for this many seconds shows that a backlog has ended.
 PAUSE_S: Final = 3.0
@@ -40,6 +41,7 @@ class ReadProgress:
         self._drained_s: float | None = None
         #: when it has connected, or was last behind
         self._behind_s = 0.0
+        self._backlog_readings: float = BACKLOG_READINGS
         self.is_behind = True
 
     def connected(self) -> None:
@@ -47,6 +49,7 @@ class ReadProgress:
         self._disconnected_s = None
         self._connected_ns = SystemClock.wall_ns()
         self._behind_s = self._now()
+        self.record_collection(0.0)
         self.is_behind = True
 
     def disconnected(self) -> None:
@@ -64,13 +67,18 @@ class ReadProgress:
         self._returned_s = self._now()
         self._held = getattr(self._source, "holds_readings", None)
 
+    def record_collection(self, seconds: float) -> None:
+        """Record how long the readings of the next read have accumulated."""
+        self._backlog_readings = BACKLOG_READINGS * max(1.0, seconds / PROMPT_LINGER_S)
+
     def record_readings(self, count: int, newest_ns: int | None) -> None:
         """Record that they are published, with the latest of their own times."""
         if self._held is not None:
             self.is_behind = self._held
         elif count:
             is_old = self._source.replays and newest_ns is not None and newest_ns < self._connected_ns
-            self.is_behind = is_old or (self._source.replays and count >= BACKLOG_READINGS)
+            is_full = count >= self._backlog_readings or getattr(self._source, "has_backlog", False)
+            self.is_behind = is_old or (self._source.replays and is_full)
         if self.is_behind:
             self._behind_s = self._returned_s
         else:

@@ -1,4 +1,4 @@
-"""Runs a sink as a handler whose function writes to an external system, the peer.
+"""Runs a sink, which reads like a handler and writes to an external system, the peer.
 
 The peer can store the offset together with the events. It then determines where the sink resumes.
 
@@ -30,6 +30,7 @@ import os
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, Literal, NoReturn, TypeVar
 
 import msgspec
@@ -46,17 +47,16 @@ from meshfold_mesh.connectors.followed_schema import FollowedSchema, SchemalessR
 from meshfold_mesh.connectors.options import SinkOptions
 from meshfold_mesh.connectors.peer_offset import PeerOffset, PeerOffsetWriter, digest_of
 from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
+from meshfold_mesh.connectors.sink_queue import EventRun, SinkQueue
 from meshfold_mesh.connectors.sink_rewinds import SinkRewinds
 from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.handlers.handler_inputs import ReadBatch, StoredTicket
-from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner, Ticket
+from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.delivery.handler_calls import HandlerCalls
-from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.durable.supersessions import KnownSupersessions, state_of, supersession_of
@@ -325,11 +325,20 @@ class SinkRunner(HandlerRunner):
         await self._state.commit()
         await self._continue_from_peer()
 
-    def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
-        calls = super()._create_calls(context, dataclasses.replace(spec, function=self._write))
-        # The connection reports its own failures and timeouts.
-        calls.is_observed = False
-        return calls
+    def _create_calls(self, context: RunContext, what: str) -> SinkQueue:
+        self._queue = SinkQueue(
+            recorder=context.diagnostics.recorder,
+            scope=self._working,
+            shutdown=context.me.shutdown,
+            spec=self._task.spec,
+            retry=self._retry,
+            write=self._write,
+            on_written=self._written,
+            on_given_up=self._given_up,
+            what=what,
+            counters=self._state.counters,
+        )
+        return self._queue
 
     def is_retrying(self) -> bool:
         """See `TaskRunner.is_retrying`."""
@@ -350,6 +359,7 @@ class SinkRunner(HandlerRunner):
                     self._task.rewinds.finished.learn(self.commands.supersessions.records)
                     self.commands.supersessions.records = {}
             head.peer_digest = digest_of(stored)
+            self._state.is_offset_stored_elsewhere = True
         head.overrules_until_ns = 0
         # Commit before the peer receives another offset.
         await self._state.commit()
@@ -538,7 +548,7 @@ class SinkRunner(HandlerRunner):
         return read
 
     def _deliver(self, events: list[Event[Any]], read: ReadBatch) -> None:
-        if not self._task.spec.provisional:
+        if not (self._held or (self._task.spec.provisional and any(map(attrgetter("provisional"), events)))):
             return super()._deliver(events, read)
         ticket = read.ticket
         current: list[Event[Any]] = []
@@ -559,7 +569,7 @@ class SinkRunner(HandlerRunner):
         return None
 
     def _pass_over(self, event: Event[Any], ticket: StoredTicket) -> None:
-        self._inputs.finish(ticket, event.seq)
+        self._inputs.finish(ticket, [event.seq])
         self._finished(1)
 
     def _release_held(self) -> None:
@@ -567,24 +577,32 @@ class SinkRunner(HandlerRunner):
             self._calls.add([event], ticket)
         self._held.clear()
 
-    async def _write(self, events: Sequence[Event[Any]]) -> None:
-        while not await self._try_write(events):
+    async def _write(self) -> None:
+        while not await self._try_write():
             # A later event can show the sink that the error does not apply to every event.
-            events = self._calls.refill_batch()
+            self._queue.refill()
 
-    async def _try_write(self, events: Sequence[Event[Any]]) -> bool:
-        """Write events. Return False after an error that applies to every event."""
+    def _written(self, runs: list[EventRun]) -> None:
+        for run in runs:
+            self._finish(run.ticket, [event.seq for event in run.events])
+        self._finished(sum(len(run.events) for run in runs))
+
+    def _given_up(self, run: EventRun, reason: str) -> None:
+        self._give_up(run.ticket, run.events[0].seq, reason, run.attempts, False)
+
+    async def _try_write(self) -> bool:
+        """Write the events that the queue has taken. Return False after an error that applies to all."""
+        taken = self._queue.taken
+        events = [event for run in taken for event in run.events]
         state = self._state
         if state.has_unsaved_letters or self._has_redriven:
             await state.commit()
-        redriven = [
-            waiting.ticket.id for waiting in self._calls.taken if isinstance(waiting.ticket, DeadLetterRecord)
-        ]
+        redriven = [run.ticket.id for run in taken if isinstance(run.ticket, DeadLetterRecord)]
         self._has_redriven = bool(redriven)
         offset = self._offset_after_call(redriven)
         while True:
             try:
-                await self._connection.write(events, offset, lambda: self._calls.span(self._calls.taken))
+                await self._connection.write(events, offset, self._queue.span)
                 break
             except OSError:
                 if self._replacement is not None:
@@ -613,15 +631,15 @@ class SinkRunner(HandlerRunner):
     def _offset_after_call(self, redriven: list[str]) -> bytes:
         """Return the offset that applies once the events of the running call are finished."""
         taken = [
-            (waiting.ticket.pending, waiting.event.seq)
-            for waiting in self._calls.taken
-            if isinstance(waiting.ticket, StoredTicket)
+            (run.ticket.pending, [event.seq for event in run.events])
+            for run in self._queue.taken
+            if isinstance(run.ticket, StoredTicket)
         ]
-        for pending, seq in taken:
-            pending.remove(seq)
+        for pending, numbers in taken:
+            pending.difference_update(numbers)
         encoded = self._peer_offsets.encode(self.offset(), redriven, self.commands.seek.id)
-        for pending, seq in taken:
-            pending.add(seq)
+        for pending, numbers in taken:
+            pending.update(numbers)
         return encoded
 
     def _running_calls(self) -> list[str]:

@@ -14,6 +14,7 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.ports.connectors import Reading, Readings
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.read_progress import ReadProgress
+from meshfold_mesh.connectors.reading_run import ReadingRun
 from meshfold_mesh.connectors.source_gaps import SourceGaps
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.durable.writing.writer_clock import BatchWriter, origin_number
@@ -87,12 +88,15 @@ class SourceOrigins:
         if self.writer.has_positions and self._share.reporter.is_only_writer(self.writer.source):
             self._replayed_ns = since_ns
 
-    def record(self, reading: Reading, seq: int, time_ns: int | None, offset: bytes) -> None:
-        """Record that a reading has become the event with a number. `offset` is `SourceRepeats.digest`."""
-        if offset:
-            self.writer.offsets[seq] = offset
-        if self.writer.is_stamped:
-            return
+    def record(self, run: ReadingRun, first_seq: int) -> None:
+        """Record that readings have become the events from a number on."""
+        if any(run.offsets):
+            self.writer.offsets.update({seq: own for seq, own in enumerate(run.offsets, first_seq) if own})
+        if not self.writer.is_stamped:
+            for seq, (reading, time_ns) in enumerate(zip(run.readings, run.times, strict=True), first_seq):
+                self._record_origin(reading, seq, time_ns)
+
+    def _record_origin(self, reading: Reading, seq: int, time_ns: int | None) -> None:
         time_ns = self._now_ns if time_ns is None else time_ns
         origin = reading.key
         if reading.partition is not None:

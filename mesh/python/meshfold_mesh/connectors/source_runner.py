@@ -9,7 +9,7 @@ from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_core.ports.connectors import Setup, Source, TakesSetpoints
+from meshfold_core.ports.connectors import CollectsReadings, Setup, Source, TakesSetpoints
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.read_progress import BACKLOG_READINGS, ReadProgress
 from meshfold_mesh.connectors.runner import OPEN_S, ConnectorRunner
@@ -71,7 +71,7 @@ class SourceRunner(ConnectorRunner):
         self._setup = Setup(self.name, self._client, self.route)
         self._problems = me.graph.problems.part(self._what, self._redact)
         self._scope.defer(self._problems.close)
-        #: False while readings are being written to disk. Tags do not count as silent during that time.
+        #: False while readings accumulate or are written to disk. Tags do not count as silent meanwhile.
         self._listens = False
 
     def _redact(self, text: str) -> str:
@@ -134,18 +134,21 @@ class SourceRunner(ConnectorRunner):
 
     async def _read(self) -> None:
         loop = self._loop
+        source = self._source
+        collector = source if isinstance(source, CollectsReadings) else None
         while True:
             self._listens = True
             self._progress.begin_read()
-            readings = await self._source.read()
+            readings = await source.read()
             self._progress.end_read()
             self._listens = False
             began_s = loop.time()
+            next_s = self._scope.tick.after(self.options.linger_s)
             await self._store.prepare(readings, self._scope)
-            await self._store.save(readings, is_stamped=getattr(self._source, "stamps_readings", False))
+            await self._store.save(readings, is_stamped=getattr(source, "stamps_readings", False))
             self.route_keys.record(self.name, readings.items)
             async with asyncio.timeout(OPEN_S):
-                await self._source.ack()
+                await source.ack()
             self._worked()
             if loop.time() - began_s > CHECK_INTERVAL_S:
                 self._store.qualities.restart_silence(loop.time())
@@ -153,22 +156,29 @@ class SourceRunner(ConnectorRunner):
                 self._tally["gaps"] += 1
                 text = f"readings may be missing: {readings.missing} (this is shown until it restarts)"
                 self._problems.report("gap", text, severity="warning")
-            self._listens = True
-            if len(readings.items) < BACKLOG_READINGS:
-                await asyncio.sleep(began_s + self.options.linger_s - loop.time())
+            await self._check_silence(began_s)
+            saved_s = loop.time()
+            if collector is not None:
+                await collector.collect(next_s - saved_s)
+                self._progress.record_collection(loop.time() - saved_s)
+            elif len(readings.items) < BACKLOG_READINGS:
+                await asyncio.sleep(next_s - saved_s)
 
     async def _watch(self) -> None:
-        silent_s = self.options.silent_s
         works_s = self._loop.time() + (0.0 if self._source.replays else QUIET_S)
         while True:
-            await asyncio.sleep(min(CHECK_INTERVAL_S, silent_s or CHECK_INTERVAL_S))
+            await self._scope.tick.sleep(min(CHECK_INTERVAL_S, self.options.silent_s or CHECK_INTERVAL_S))
             if self._loop.time() > works_s:
                 self._scope.clear("connection")
-            if silent_s is not None and self._listens:
-                reason = f"it has been silent for {silent_s:g} s"
-                await self._store.lose_silent(self._loop.time() - silent_s, reason)
+            if self._listens:
+                await self._check_silence(self._loop.time())
             await self._store.end_backlog()
             self._report()
+
+    async def _check_silence(self, read_s: float) -> None:
+        """:param read_s: until when the readings of the source are saved"""
+        if (silent_s := self.options.silent_s) is not None:
+            await self._store.lose_silent(read_s - silent_s, f"it has been silent for {silent_s:g} s")
 
     def _report(self) -> None:
         not_good = {key: state for key, state in self._store.qualities.not_good.items() if key is not None}

@@ -25,8 +25,9 @@ from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.connectors.options import SourceOptions
-from meshfold_mesh.connectors.quality_tracker import QualityChange, QualityTracker
+from meshfold_mesh.connectors.quality_tracker import TAGS_MAX, QualityChange, QualityTracker
 from meshfold_mesh.connectors.read_progress import ReadProgress
+from meshfold_mesh.connectors.reading_run import ReadingRun
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
 from meshfold_mesh.connectors.source_origins import KEY_BYTES_MAX, SourceOrigins, is_valid_key
@@ -44,6 +45,7 @@ __all__ = ("SourceStore",)
 VALUE_BYTES_MAX: Final = 512 * 1024
 PAYLOAD_BYTES_MAX: Final = 256 * 1024
 _NUMBERS: Final = (float, int)
+_INVALID_KEY: Final = f"its key is not a printable string of at most {KEY_BYTES_MAX} bytes"
 _INVALID: Final = (MeshfoldError, ValueError, TypeError, OverflowError)
 _GOOD_TAGS: Final = Codec("source.good_tags", list[str | None])
 
@@ -95,6 +97,7 @@ class SourceStore:
         self._ids = RecentIds("", options.ids_max, ())
         self.qualities = QualityTracker(follows_good=False)
         self.last_rejection = ""
+        self._valid_keys: set[str | None] = set()
         self._origins = SourceOrigins(options, self.share, progress)
         self._repeats = None if earlier is None else SourceRepeats(options.name, earlier, self._origins.gaps)
         self._origins.writer.replays = earlier is not None
@@ -264,8 +267,15 @@ class SourceStore:
             del self.qualities.not_good[None]
             changes.append(QualityChange(None, "good", "", now_ns))
         remaining = iter(readings.items)
-        while (obstacle := self._publish_run(remaining, changes, now_ns, now_s)) is not None:
-            if change := await self._resolve(*obstacle, now_ns, now_s):
+        while True:
+            run, other = self._admit(remaining, now_ns)
+            await self._publish_run(run, changes, now_ns, now_s)
+            if other is None:
+                break
+            reading, reason = other
+            if reason is not None:
+                await self._reject(reading, reason)
+            elif change := self._record_not_good(reading, now_ns):
                 changes.append(change)
         self._origins.end()
         offset = self.offset if readings.offset is None else readings.offset
@@ -279,69 +289,112 @@ class SourceStore:
         )
         return changes
 
-    def _publish_run(
-        self, readings: Iterator[Reading], changes: list[QualityChange], now_ns: int, now_s: float
-    ) -> tuple[Reading, str | None] | None:
-        """Publish readings until one is invalid or has to wait, and add the changes of quality.
+    def _admit(
+        self, readings: Iterator[Reading], now_ns: int
+    ) -> tuple[ReadingRun, tuple[Reading, str | None] | None]:
+        """Take the good readings up to another one, without repeats.
 
-        Return that reading, and why it is invalid.
+        Return them, and that other reading with the reason if it is invalid.
         """
         route = self._options.route
-        publish = self._graph.try_publish
-        published = 0
-        record = self._origins.record
         repeats = self._repeats
-        has_outages = bool(self._outages)
+        valid_keys = self._valid_keys
+        run = ReadingRun()
         # The readings of one response share their time.
         time = time_ns = None
-        good_ns = now_ns
-        try:
-            for reading in readings:
-                key = reading.key
-                if reading.id is not None and not self._ids.add(key, reading.id):
+        for reading in readings:
+            key = reading.key
+            if reading.id is not None and not self._ids.add(key, reading.id):
+                self._tally["repeated"] += 1
+                continue
+            if reading.quality == "refused":
+                return run, (reading, reading.reason)
+            try:
+                if key not in valid_keys:
+                    self._check_key(key)
+                if reading.quality != "good":
+                    return run, (reading, None)
+                if reading.time is not time:
+                    time_ns = self._options.checked_time(reading.time, now_ns)
+                    time = reading.time
+                if repeats is not None and repeats.is_repeat(reading, time_ns, now_ns):
                     self._tally["repeated"] += 1
                     continue
-                if reading.quality == "refused":
-                    return reading, reading.reason
-                try:
-                    _check_key(key)
-                    if reading.quality != "good":
-                        change = self._record_not_good(reading, reading.quality, now_ns)
-                        has_outages = True
-                    else:
-                        if reading.time is not time:
-                            time_ns = self._options.checked_time(reading.time, now_ns)
-                            time = reading.time
-                            good_ns = self._good_since(time_ns, now_ns)
-                        if repeats is not None and repeats.is_repeat(reading, time_ns, now_ns):
-                            self._tally["repeated"] += 1
-                            continue
-                        _check_size(route, reading.value)
-                        event = publish(
-                            route,
-                            reading.value,
-                            key=key,
-                            time=time_ns,
-                            traceparent=reading.traceparent,
-                            tracestate=reading.tracestate,
-                        )
-                        published += 1
-                        record(reading, event.seq, time_ns, repeats.digest if repeats else b"")
-                        if has_outages:
-                            self._outages.record_value(key, event.time)
-                        change = self.qualities.heard(key, now_s, good_ns)
-                except _INVALID as error:
-                    return reading, None if isinstance(error, WouldBlock | QueueFull) else str(error)
-                if change:
-                    changes.append(change)
-            return None
-        finally:
-            self._tally.update(+Counter(published=published))
-            self._attributions[route.address].count(published)
+                if type(reading.value) not in _NUMBERS:
+                    _check_size(route, reading.value)
+            except _INVALID as error:
+                return run, (reading, str(error) if is_valid_key(key) else _INVALID_KEY)
+            run.readings.append(reading)
+            run.times.append(time_ns)
+            run.offsets.append(b"" if repeats is None else repeats.digest)
+        return run, None
 
-    def _record_not_good(
-        self, reading: Reading, quality: Literal["uncertain", "bad"], now_ns: int
-    ) -> QualityChange | None:
+    def _check_key(self, key: str | None) -> None:
+        if not is_valid_key(key):
+            raise WiringError(_INVALID_KEY, item="key")
+        if len(self._valid_keys) >= TAGS_MAX:
+            self._valid_keys.clear()
+        self._valid_keys.add(key)
+
+    async def _publish_run(
+        self, run: ReadingRun, changes: list[QualityChange], now_ns: int, now_s: float
+    ) -> None:
+        """Publish readings in columns, and add the changes of quality.
+
+        A reading that has to wait, has a trace or is invalid is published on its own, with those after it.
+        """
+        route = self._options.route
+        before_seq = self._graph.flow.published(route)
+        # The end of an outage needs the time of its event.
+        if run.is_uniform and not (self._outages and run.times[0] is None):
+            with contextlib.suppress(*_INVALID):
+                run.publish(self._graph, route)
+        count = self._graph.flow.published(route) - before_seq
+        self._attributions[route.address].count(count)
+        self._record(run.part(0, count), before_seq + 1, changes, now_ns, now_s)
+        for index in range(count, len(run.readings)):
+            reading = run.readings[index]
+            try:
+                event = await self._publish(
+                    route,
+                    reading.value,
+                    key=reading.key,
+                    time=run.times[index],
+                    traceparent=reading.traceparent,
+                    tracestate=reading.tracestate,
+                )
+            except _INVALID as error:
+                await self._reject(reading, str(error))
+            else:
+                self._record(run.part(index, index + 1), event.seq, changes, now_ns, now_s, event.time)
+
+    def _record(
+        self,
+        run: ReadingRun,
+        first_seq: int,
+        changes: list[QualityChange],
+        now_ns: int,
+        now_s: float,
+        event_ns: int = 0,
+    ) -> None:
+        """Record that readings have become events.
+
+        :param event_ns: the time of those that have none
+        """
+        if not run.readings:
+            return
+        self._tally["published"] += len(run.readings)
+        self._origins.record(run, first_seq)
+        keys = run.keys
+        for key, time_ns in zip(keys, run.times, strict=True) if self._outages else ():
+            self._outages.record_value(key, event_ns if time_ns is None else time_ns)
+        if not self.qualities.heard_again(keys, now_s):
+            for key, time_ns in zip(keys, run.times, strict=True):
+                if change := self.qualities.heard(key, now_s, self._good_since(time_ns, now_ns)):
+                    changes.append(change)
+
+    def _record_not_good(self, reading: Reading, now_ns: int) -> QualityChange | None:
+        quality: Literal["uncertain", "bad"] = "uncertain" if reading.quality == "uncertain" else "bad"
         time_ns = None
         # A device without a valid value may have no valid time either.
         with contextlib.suppress(*_INVALID):
@@ -355,33 +408,6 @@ class SourceStore:
         elif not (is_replayed or reading.follows_loss):
             self._outages.begin_all(self.qualities.tags, time_ns)
         return self.qualities.failed(QualityChange(reading.key, quality, reading.reason, time_ns))
-
-    async def _resolve(
-        self, reading: Reading, reason: str | None, now_ns: int, now_s: float
-    ) -> QualityChange | None:
-        """Reject a reading or, without a reason, wait until it can be published."""
-        if reason is None:
-            time_ns = self._options.checked_time(reading.time, now_ns)
-            try:
-                event = await self._publish(
-                    self._options.route,
-                    reading.value,
-                    key=reading.key,
-                    time=time_ns,
-                    traceparent=reading.traceparent,
-                    tracestate=reading.tracestate,
-                )
-            except _INVALID as error:
-                reason = str(error)
-            else:
-                self._tally["published"] += 1
-                self._outages.record_value(reading.key, event.time)
-                self._origins.record(
-                    reading, event.seq, time_ns, self._repeats.digest if self._repeats else b""
-                )
-                return self.qualities.heard(reading.key, now_s, self._good_since(time_ns, now_ns))
-        await self._reject(reading, reason)
-        return None
 
     def _good_since(self, time_ns: int | None, now_ns: int) -> int:
         """A value that did not change during a gap has an old time, which must not shorten the gap."""
@@ -409,13 +435,8 @@ class SourceStore:
 
 
 def _check_size(route: Route[Any], value: object) -> None:
-    if not isinstance(value, _NUMBERS) and len(route.encode_value(value)) > VALUE_BYTES_MAX:
+    if len(route.encode_value(value)) > VALUE_BYTES_MAX:
         raise WiringError(f"it is larger than {VALUE_BYTES_MAX} bytes", item="value")
-
-
-def _check_key(key: object) -> None:
-    if not is_valid_key(key):
-        raise WiringError(f"its key is not a printable string of at most {KEY_BYTES_MAX} bytes", item="key")
 
 
 def _printable(reason: str) -> str:

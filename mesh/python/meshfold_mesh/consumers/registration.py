@@ -73,7 +73,9 @@ class Registration:
         self._runner = runner
         runner.request_report = self._request_report
         is_pending = self.command is not None and self.command.id != runner.commands.seek.id
-        if is_pending or self._token != runner.checkpoints.token:
+        if self._context.me.context.standalone:
+            self._token = runner.checkpoints.token
+        elif is_pending or self._token != runner.checkpoints.token:
             self._token = runner.checkpoints.token
             # Another node may have applied this command and later ones, or it may have been cancelled.
             self.command = None

@@ -34,12 +34,13 @@ from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.delivery.keyed_queue import KeyedQueue, WaitingEvent
 from meshfold_mesh.delivery.waits import record_waits
 from meshfold_mesh.telemetry import Recorder
-from meshfold_mesh.telemetry.app_spans import NO_SPAN, handler_span
+from meshfold_mesh.telemetry.app_spans import handler_span
 from meshfold_native import note_failure, with_payload
 
-__all__ = ("RETRY_FOREVER", "EventSource", "HandlerCalls")
+__all__ = ("RETRY_FOREVER", "WAITING_MAX", "EventQueue", "EventSource", "HandlerCalls")
 
 T = TypeVar("T")
+T_contra = TypeVar("T_contra", contravariant=True)
 
 #: The default on a durable route. With this backoff, the attempts last for centuries.
 RETRY_FOREVER: Final = Retry(999_999_999, backoff_max=30.0)
@@ -75,15 +76,29 @@ class EventSource(Protocol[T]):
         ...
 
 
+class EventQueue(Protocol[T_contra]):
+    """What takes the events of a consumer; see `HandlerCalls` for the members."""
+
+    waiting: int
+
+    @property
+    def is_calling(self) -> bool: ...
+    @property
+    def is_retrying(self) -> bool: ...
+    async def wait_for_room(self) -> None: ...
+    def add(
+        self, events: Sequence[Event[Any]], ticket: T_contra, keys: Mapping[int, str | None] | None = None
+    ) -> None: ...
+    def running(self) -> list[str]: ...
+    def stop(self) -> None: ...
+
+
 class HandlerCalls(Generic[T]):
     """The calls of one handler. They are cancelled when the scope closes.
 
     :param what: the handler's name in messages
     :param counters: counts the `handled` events and the `failed` calls
     """
-
-    #: False if the function reports its exceptions itself, and has its own timeout and spans
-    is_observed = True
 
     def __init__(
         self,
@@ -114,8 +129,6 @@ class HandlerCalls(Generic[T]):
         self.waiting = 0
         self._failing = 0
         self._workers = 0
-        #: the events of the running call, if the concurrency is 1
-        self.taken: list[WaitingEvent[T]] = []
         #: the first event of each running call, with the time at which it began
         self._running: dict[WaitingEvent[T], float] = {}
         self._is_watched = False
@@ -146,15 +159,6 @@ class HandlerCalls(Generic[T]):
         self._keyed_queue.add(events, ticket, self._scope.loop.time(), keys)
         self._changed.set()
         self._add_worker()
-
-    def refill_batch(self) -> list[Event[Any]]:
-        """Take the running call's batch again, with the events that have arrived since, and return it.
-
-        The concurrency must be 1.
-        """
-        self._keyed_queue.release(self.taken, again=True)
-        self.taken[:] = self._keyed_queue.take(alone=False)
-        return [waiting.event for waiting in self.taken]
 
     def running(self) -> list[str]:
         """Describe the calls that have not returned yet."""
@@ -203,11 +207,10 @@ class HandlerCalls(Generic[T]):
     async def _attempt(
         self, taken: list[WaitingEvent[T]], guard: AbstractAsyncContextManager[None] | None
     ) -> None:
-        self.taken = taken
         first = taken[0]
         self._running[first] = self._scope.loop.time()
         self._add_worker()
-        if not self._is_watched and self.is_observed:
+        if not self._is_watched:
             self._is_watched = True
             self._scope.call_later(STALLED_S / 4, self._watch)
         try:
@@ -217,7 +220,6 @@ class HandlerCalls(Generic[T]):
                 async with guard:
                     error = await run_in_context(copy_context(), self._call(taken))
         finally:
-            self.taken = []
             del self._running[first]
             self._changed.set()
         if error is None:
@@ -236,7 +238,7 @@ class HandlerCalls(Generic[T]):
             except PayloadGone:
                 items = [(await self._graph.payloads.aopen(event)).value for event in events]
             argument = items if spec.batch else items[0]
-            with self.span(taken) if self.is_observed else NO_SPAN, CurrentInputs(events):
+            with self._span(taken), CurrentInputs(events):
                 result = spec.function(argument) if spec.is_async else await self._threads.call(argument)
                 while inspect.isawaitable(result):
                     result = await result
@@ -250,7 +252,7 @@ class HandlerCalls(Generic[T]):
             return error
         return None
 
-    def span(self, taken: Sequence[WaitingEvent[T]]) -> AbstractContextManager[object]:
+    def _span(self, taken: Sequence[WaitingEvent[T]]) -> AbstractContextManager[object]:
         """Return the context manager for the span of one attempt. Enter it at once."""
         name = self._spec.name
         sampled: list[tuple[Event[Any], int]] = []
@@ -268,9 +270,8 @@ class HandlerCalls(Generic[T]):
         was_retried = bool(taken[0].attempts and self._retry.times)
         if not is_rejected:
             self._counters["failed"] += 1
-            if self.is_observed:
-                note_failure(self._graph, 0, f"{self._what}: {reason}")
-                self._scope.record_exception(self._what, error)
+            note_failure(self._graph, 0, f"{self._what}: {reason}")
+            self._scope.record_exception(self._what, error)
             self._failing += sum(not waiting.attempts for waiting in taken)
         for waiting in taken:
             waiting.attempts += not is_rejected

@@ -40,7 +40,7 @@ class WaitingEvent(Generic[T]):
     #: that causes the failure.
     most: int
     attempts: int = 0
-    #: For a sampled event: the attempts that have begun, including those that a sink repeats by itself.
+    #: For a sampled event: the attempts that have begun.
     spans: int = 0
     #: Whether its last call failed because a lazy payload could not be fetched.
     is_unfetched: bool = False

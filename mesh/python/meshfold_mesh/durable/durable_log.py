@@ -40,6 +40,7 @@ from meshfold_mesh.durable.client.store_watch import StoreWatch
 from meshfold_mesh.durable.client.store_watches import StoreWatches
 from meshfold_mesh.durable.client.vouchers import Vouchers
 from meshfold_mesh.durable.client.writers import Writers
+from meshfold_mesh.durable.compression import compression_of
 from meshfold_mesh.durable.disk.local_rows import LocalOutboxes
 from meshfold_mesh.durable.disk.resealer import Resealer
 from meshfold_mesh.durable.disk.restores import Restores
@@ -333,6 +334,7 @@ class DurableLog:
         *,
         as_draft: bool = False,
         link: bytes = b"",
+        is_of_source: bool = False,
     ) -> list[bytes]:
         """Return the frames of a batch. They are always signed, also on a route with secrecy `group`.
 
@@ -340,6 +342,7 @@ class DurableLog:
         :param as_draft: encrypts them for this node alone, which is always possible.
             `current_keys` reseals them
         :param link: to the frame before it, if that is small
+        :param is_of_source: whether the events are the readings of a source
         :raises TooLarge: if it has more than 64 MiB
         """
         self.uses_shreddable_route |= self._rule.is_shreddable(route)
@@ -350,7 +353,7 @@ class DurableLog:
             "count": batch.count,
             "hlc": stamp,
             "policy_epoch": self._trust.policy_epoch,
-            "compress": route.compress and not getattr(batch, "mixed_sources", True),
+            "compress": not getattr(batch, "mixed_sources", True) and compression_of(route, is_of_source),
             "secrecy": "none" if is_plain else "sealed",
         }
         is_described = route.local or self._is_declared(route)

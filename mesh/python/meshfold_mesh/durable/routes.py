@@ -114,7 +114,7 @@ class DurableRoutes:
         scope.defer(partial(_close_together, self._shares))
         scope.defer(self._send_outboxes)
         scope.defer(partial(_close_together, self._reads))
-        log.acknowledgements.on_own = lambda query: self._on_acknowledged(me.identity, query)
+        log.acknowledgements.on_own = lambda query: self._respond(me.identity, query)
         handlers.serve(DURABLE_RESUME, log.acknowledgements.on_resume)
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
         handlers.serve(DURABLE_WRITER_ADDED, log.on_writer_added)
@@ -449,6 +449,9 @@ class DurableRoutes:
         )
         if not allowed:
             return AcknowledgeResponse()
+        return self._respond(sender, query)
+
+    def _respond(self, sender: Identity, query: AcknowledgeRequest) -> AcknowledgeResponse:
         share = self.shared(query.route)
         may_pause = query.level != "replicated" and query.incarnation == self._me.graph.incarnation
         pause = may_pause and share is not None and share.paused_readers.pause(sender)

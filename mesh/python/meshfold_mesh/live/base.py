@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Literal, Self, TypeVar, get_args
 
 from meshfold_core.concurrency.scope import Scope
@@ -104,9 +104,10 @@ class Publisher(Bridge):
                 f"{level!r} is not an acknowledgement level", fix=f"use {', '.join(LEVELS)}", item="level"
             )
         check_process(self._pid)
-        return self._reached(level, timeout)
+        return self.wait_for_published(level, timeout)()
 
-    def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
+    def wait_for_published(self, level: Level, timeout_s: float | None) -> Callable[[], Reply[None]]:
+        """Return a function that begins `reached` for the events published until now. It has its errors."""
         raise WiringError(
             f"this bridge does not store {self.route.text}",
             fix='declare the route with retention="7d", and share it',

@@ -123,7 +123,7 @@ class FrameWriter:
             "count": batch.count,
             "hlc": stamp,
             "policy_epoch": self._trust.policy_epoch,
-            "compress": self._route.compress and not batch.mixed_sources,
+            "compress": bool(self._route.compress) and not batch.mixed_sources,
             "secrecy": self._trust.secrecy.of(self._route),
         }
         sealer = self._sealer

@@ -140,8 +140,8 @@ class OutgoingBridge(Publisher):
         if self._state != "ready" or not is_running_loop(self._scope.loop):
             self._scope.call_soon_threadsafe(self._pump)
         elif self._on_demand:
-            # No reader is waiting for these events, so writing them to the store has priority.
-            self._pacer.send_in(UNREAD_WINDOW_S)
+            # No reader waits for these events. Those of a slow route are not worth a wake-up of their own.
+            self._pacer.send_in(0.0 if self._pacer.is_quiet else UNREAD_WINDOW_S)
         else:
             self._pacer.event_arrived()
         self._activity.changed.add(self._address)

@@ -18,6 +18,8 @@ __all__ = ("BATCH_WINDOW_S", "Pacer")
 
 #: Seconds after a frame during which events are batched.
 BATCH_WINDOW_S = 0.001
+#: A route that has sent nothing for this many seconds is quiet.
+QUIET_S = 0.2
 
 
 class Pacer:
@@ -50,6 +52,11 @@ class Pacer:
             self._timer = self._timer or self._scope.call_soon(self._send_burst)
         else:
             self._scope.call_soon(self._pump)
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the last frame was sent more than `QUIET_S` ago."""
+        return self._scope.loop.time() > self._next_s + QUIET_S
 
     def send_in(self, seconds: float) -> None:
         """Send after this time, unless a timer runs already."""

@@ -99,6 +99,8 @@ class Context:
     temporary_state: bool = False
     #: how long application code may continue when the node stops; it is not in the file
     shutdown_timeout_s: float = SHUTDOWN_TIMEOUT_S
+    #: whether its only node runs without a server and voters; such a context has no file
+    standalone: bool = False
 
     @property
     def path(self) -> Path:

@@ -171,7 +171,9 @@ class PolicySync:
         """Subscribe to key packets and policy. It may be called again after an error."""
         await self._subscribe()
         self._wake_waiting()
-        self._scope.every("doing what is due", TICK_S, self._tick, at_once=False)
+        self._scope.every(
+            "doing what is due", partial(self._me.reporting.check_s, TICK_S), self._tick, at_once=False
+        )
 
     @property
     def subscriptions(self) -> list[Subscribed]:
@@ -235,7 +237,7 @@ class PolicySync:
     def install(self, packet: bytes, *, own: PolicyRecord | None = None) -> None:
         """Install and save a packet with all keys of this node, and retry the frames that wait for keys.
 
-        :param own: the policy for which this voter created the packet. It creates one every few seconds, and
+        :param own: the policy for which this voter created the packet. It creates one every minute, and
             saves only the first
         :raises FrameRejected: in the same cases as `Keyring.install`
         """

@@ -3,7 +3,8 @@
 A device that only writes durable routes needs no prompt failure detection, and a node whose role lets it be
 offline for long is probably on a metered link. Unless something needs the fast rate, both use the **low
 rate**: heartbeats and confirmations of the policy once a minute, and routine queries every ten minutes.
-Changes of the policy, keys, requests and problems arrive at once at both rates.
+Changes of the policy, keys, requests and problems arrive at once at both rates. A node with the low rate
+runs its periodic checks only every `LOW_RATE_CHECK_S`.
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ("LOW_RATE_QUERY_S", "LOW_RATE_S", "LOW_RATE_TIMEOUT_S", "ReportingRate")
+__all__ = ("LOW_RATE_CHECK_S", "LOW_RATE_QUERY_S", "LOW_RATE_S", "LOW_RATE_TIMEOUT_S", "ReportingRate")
 
 #: At the low rate: the seconds between two heartbeats, and after which their sender counts as offline.
 LOW_RATE_S: Final = 60.0
 LOW_RATE_TIMEOUT_S: Final = 140.0
+#: At the low rate: the seconds between two runs of the node's periodic checks.
+LOW_RATE_CHECK_S: Final = 5.0
 #: The seconds between two routine queries, at the fast and at the low rate.
 QUERY_S: Final = 60.0
 LOW_RATE_QUERY_S: Final = 600.0
@@ -40,11 +43,17 @@ class ReportingRate:
         #: whether the rate is low whenever nothing needs the fast one
         self.may_be_low = False
         self.is_low = False
+        #: Call it, in any thread, after something that may need the fast rate.
+        self.check_soon: Callable[[], None] = lambda: None
 
     @property
     def query_s(self) -> float:
         """The seconds between two routine queries of one kind."""
         return LOW_RATE_QUERY_S if self.is_low else QUERY_S
+
+    def check_s(self, fast_s: float) -> float:
+        """Return the period of a check that has this one at the fast rate."""
+        return max(fast_s, LOW_RATE_CHECK_S) if self.is_low else fast_s
 
     def update(self, grace_ms: int) -> None:
         """Choose the rate. Call it regularly, with the grace period of the mesh."""

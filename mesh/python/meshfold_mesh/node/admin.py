@@ -164,6 +164,10 @@ class NodeAdmin:
         """Return the current time of this node, in milliseconds since the Unix epoch."""
         return self._session.me.clock.now_ms()
 
+    def next_tick(self, seconds: float) -> float:
+        """Return a time of the event loop in about so many seconds, at which the node wakes up anyway."""
+        return self._lifecycle.running().scope.tick.after(seconds)
+
     def show_gateway(self, outline: Callable[[], GatewayOutline]) -> None:
         """Answer `gateway_outline` from now on. The function is called in the node's event loop."""
         self._session.queries.gateway = outline

@@ -11,6 +11,7 @@ from typing import Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.graph import Graph
 from meshfold_core.logs import get_logger
+from meshfold_mesh.member.reporting_rate import ReportingRate
 
 __all__ = ("FailureLog",)
 
@@ -32,10 +33,12 @@ class FailureLog:
         self._graph = graph
         self._logged = 0
 
-    def start(self, scope: Scope) -> None:
+    def start(self, scope: Scope, rate: ReportingRate) -> None:
         """Check every `CHECK_S` from now on, and when the scope closes."""
         scope.defer(self._check)
-        scope.every("logging failures of the graph", CHECK_S, self._check, at_once=False)
+        scope.every(
+            "logging failures of the graph", lambda: rate.check_s(CHECK_S), self._check, at_once=False
+        )
 
     def _check(self) -> None:
         count, last = self._graph.failures()

@@ -156,8 +156,10 @@ class NodeLifecycle:
             )
         return session
 
-    def reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
-        """Start a coroutine in the node's event loop. This method is thread-safe."""
+    def reply(self, work: Coroutine[Any, Any, T] | asyncio.Future[T]) -> Reply[T]:
+        """Start a coroutine in the node's event loop, or wrap a future of it. This method is thread-safe."""
+        if isinstance(work, asyncio.Future):
+            return Reply(work, work.get_loop())
         check_process(self._pid, work)
         if self._loop is None or self._loop.is_closed():
             work.close()
@@ -177,7 +179,9 @@ class NodeLifecycle:
         :raises WiringError: if the node has been closed
         """
         if self._declarations is None:
-            return start(self.running())
+            session = self.running()
+            session.me.reporting.check_soon()
+            return start(session)
         self._declarations.append(
             Declaration(what, start) if consumer is None else DeclaredConsumer(consumer, what, start)
         )

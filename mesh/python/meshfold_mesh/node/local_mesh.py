@@ -13,7 +13,7 @@ from typing import Self
 
 from meshfold_mesh.base.folders import FolderLock, state_folder
 from meshfold_mesh.member.context import Context
-from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock, local_voters
+from meshfold_mesh.member.enrolment import AuthorityFolder, local_voters
 from meshfold_mesh.member.enrolment.local_enrolment import enrol_without_grant, grant_locally
 from meshfold_mesh.node import Node
 from meshfold_mesh.transport.broker import EmbeddedServer
@@ -65,22 +65,13 @@ class LocalMesh:
         """
         self._lock.acquire()
         now_ms = time.time_ns() // 1_000_000
-        self._authority = self._open_authority(now_ms)
+        self._authority = AuthorityFolder.open_or_found(self.state_dir, now_ms)
         self._voters_raw = local_voters(self._authority, self.state_dir, self.voters, now_ms)
         self._start_server(self._port)
         assert self.server is not None
         self.announce(self.server.url)
         assert self.context is not None
         return self.context
-
-    def _open_authority(self, now_ms: int) -> AuthorityFolder:
-        """Open the authority. On first use it is created, with its key file beside it."""
-        folder = self.state_dir / "authority"
-        key_file = self.state_dir / "root.key"
-        if not (folder / "root.sealed").exists():
-            lock = RootLock.file(key_file) if key_file.exists() else RootLock.new_file(key_file)
-            return AuthorityFolder.found(folder, os.urandom(16), lock, now_ms, is_open=True)
-        return AuthorityFolder.open(folder)
 
     def _start_server(self, port: int | None) -> None:
         assert self._authority is not None

@@ -356,6 +356,9 @@ class Node:
           temporary, the call waits for the broker instead.
         - On a live route, and on a route with `linger`, it completes when the event is queued in memory.
 
+        Without `until`, a reply that is not awaited forces no disk write, so on a busy route its event can
+        stay in memory for 80 ms. The node then reports errors as problems.
+
         Events are published in call order, unless a call has to wait because of backpressure. Concurrent
         calls share one disk write. An event without `parents` continues the active OpenTelemetry span. If a
         handler of a durable route publishes it, its parents are the events of that call. In any handler, and
@@ -697,7 +700,7 @@ class Node:
         :param lease: with failover, the time after which another node takes over from a failed one, from 0.2
             to 60 seconds
         :param state_bytes: with failover, the maximum saved size of a partition's state, at least 1 MiB.
-            Defaults to 32 MiB. A state takes about four times its size at the broker, and ten times in memory
+            Defaults to 32 MiB. A state takes up to about four times its size at the broker
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name
         :raises WiringError: if an option is invalid; if the name is already in use on this node; if the
@@ -989,7 +992,7 @@ class Node:
         *,
         into: Route[Any],
         failover: bool = False,
-        linger: Duration = "50ms",
+        linger: Duration | None = None,
         silent_after: Duration | None = None,
         ahead_max: Duration | None = "1m",
         behind_max: Duration | None = "3650d",
@@ -1015,8 +1018,10 @@ class Node:
         :param failover: run the source on only one of the nodes that declare it, namely the leader of the
             election `connectors/NAME`. Offsets and ids remain local to each node, so the backlog that a
             node reads when it wins may have repeats, and is a gap
-        :param linger: the minimum time between two transactions, unless the source has a backlog. A higher
-            value saves CPU time. If the route has a higher `linger`, that applies, up to one minute
+        :param linger: the time between two transactions of a steady source. The first reading after a pause
+            is committed at once, and so is a backlog or the full window of a peer. The default is a second,
+            or 50 ms for a source without `CollectsReadings`. Lower it for alarms. If the route has a higher
+            `linger`, that applies, up to one minute
         :param silent_after: mark a tag as bad if it has no reading for this long. By default there is no such
             limit
         :param ahead_max: reject readings whose timestamps are ahead of this node's clock by more than this.
@@ -1092,8 +1097,8 @@ class Node:
         :param lease: the failover timeout, as for `pipeline`
         :param batch: the maximum number of events in one write. Defaults to the sink's attribute `batch`, or
             to 1,000
-        :param linger: how long to wait for a batch to fill. Defaults to the sink's attribute `linger`, or to
-            100 ms
+        :param linger: how long to wait for a batch to fill. Defaults to the sink's attribute `linger`.
+            Without one, events are written at once, but at most ten batches a second that are not full
         :param timeout: the time after which a write counts as failed
         :raises WiringError: if an argument is invalid, the name is already in use, the route is not durable,
             or this node is a replica
@@ -1300,7 +1305,7 @@ class Node:
     def _running(self) -> Session:
         return self._lifecycle.running()
 
-    def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
+    def _reply(self, work: Coroutine[Any, Any, T] | asyncio.Future[T]) -> Reply[T]:
         return self._lifecycle.reply(work)
 
     @staticmethod

@@ -26,7 +26,7 @@ from meshfold_core.model.position import ParsedPosition, Position, parse_positio
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, check_route
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.base.reply import Reply, SharedWait, is_running_loop, iterate_in
+from meshfold_mesh.base.reply import DeferredReply, Reply, iterate_in
 from meshfold_mesh.delivery.current_inputs import with_current_inputs
 from meshfold_mesh.live.base import LEVELS, Level, Publisher, Subscriber
 from meshfold_mesh.node.lifecycle import NodeLifecycle
@@ -57,8 +57,6 @@ class NodeRoutes:
         self._lock = threading.Lock()
         #: separate graphs that contain only the streams of durable routes
         self._tail_graphs: dict[str, Graph] = {}
-        #: what the calls of `publish` in this iteration of the event loop wait for
-        self._waits: dict[tuple[Publisher, Level, float], SharedWait] = {}
 
     def share(
         self,
@@ -125,11 +123,14 @@ class NodeRoutes:
             event = None
         level = until or _default_level(session)
         waits = is_stored and _waits_for_storage(bridge, until)
-        if waits and event is not None and is_running_loop(loop := session.scope.loop):
-            key = bridge, level, timeout_s
-            if (wait := self._waits.get(key)) is None:
-                wait = self._waits[key] = SharedWait(partial(self._begin_wait, key), loop)
-            return wait.reply(event)
+        # With `linger`, the caller has passed `until` to flush the route.
+        if waits and event is not None and r.linger is None:
+            wait = bridge.wait_for_published(level, timeout_s)
+            if until is not None:
+                # It flushes the route, and its error is logged, even if nobody awaits it.
+                reply = wait()
+                return DeferredReply(lambda: reply, event, session.scope.loop)
+            return DeferredReply(wait, event, session.scope.loop)
 
         async def finish() -> Event[T]:
             published = event or await publisher.apublish(r, value, **envelope)
@@ -200,11 +201,6 @@ class NodeRoutes:
             # The readers in this node's graph would get the event before the voters reject it.
             stored.require_leadership()
         return bridge, stored.attribution.publisher(), True
-
-    def _begin_wait(self, key: tuple[Publisher, Level, float]) -> Reply[None]:
-        del self._waits[key]
-        bridge, level, timeout_s = key
-        return bridge.reached(level, timeout_s)
 
     def append(
         self,

@@ -25,6 +25,7 @@ from meshfold_core.kernel.queue_note import QueueNote
 from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.base.shutdown import Running
 from meshfold_mesh.base.unawaited_errors import log_unawaited_errors
 from meshfold_mesh.durable.lazy_log import LazyLog
@@ -459,7 +460,7 @@ class Session:
         responder.serve(REPORT, self.reporter.respond)
         responder.serve(ROWS, tables.page)
         self.revisions = Revisions(me, trust, responder, self.reporter, self.store)
-        responder.serve(INVOKE, lambda caller, invocation: self.calls.answer(caller, invocation))
+        responder.serve_in_parts(INVOKE, lambda caller, calls, parts: self.calls.answer(caller, calls, parts))
         lineage = LineageResolver(
             me, trust.directory, self.requester, self.presence.discovery, self.consumer_runtime, trust.book
         )
@@ -501,6 +502,7 @@ class Session:
         recorder = self.diagnostics.recorder
         make_client = partial(
             CallClient,
+            scope=self._stages.services.child("calls"),
             me=self.me,
             trust=self.trust,
             connection=self.connection,
@@ -650,8 +652,11 @@ class Session:
         for number, warning in enumerate(diagnostics.recorder.warnings):
             diagnostics.problems.report(f"trace setting {number}", warning, severity="warning")
         if not me.quiet:
-            FailureLog(me.name, me.graph, self._dead_letters.check).start(stages.services)
-        if not is_command and self._can_start_alone():
+            FailureLog(me.name, me.graph, self._dead_letters.check).start(stages.services, me.reporting)
+        if me.context.standalone:
+            me.reporting.is_low = True
+            me.format_level = NEWEST_LEVEL
+        elif not is_command and self._can_start_alone():
             await start_in_background(me.name, stages.arrival, self._steps(0.0, needs_keys))
         else:
             if wait_s is None:

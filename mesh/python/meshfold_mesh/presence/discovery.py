@@ -115,6 +115,7 @@ class Discovery:
     def seek_owner(self, address: Address) -> None:
         """Look for the owner of a route, to send it a write request."""
         if self._bridges.add_written(address):
+            self._me.reporting.check_soon()
             self.seek()
 
     async def announced(self, address: str) -> None:

@@ -359,6 +359,9 @@ class HeartbeatReceiver:
             self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
         if sender.tag in self._trust.voters_by_tag:
             self.has_heard_voter = True
+            if former != incarnation:
+                # A voter that has restarted waits for a heartbeat.
+                self._me.reporting.check_soon()
             if self._me.reporting.is_low:
                 # One at the fast rate may have been in transit when the rate changed.
                 directory.expect_low_rate([sender.tag])

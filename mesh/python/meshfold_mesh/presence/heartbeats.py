@@ -16,6 +16,7 @@ import contextlib
 import os
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec import structs
@@ -23,6 +24,7 @@ from msgspec import structs
 from meshfold_core.budget import Budget, Limit
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import KeyMissing, TransportClosed
+from meshfold_core.model.problems import watch_problems
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import TransportEvent
 from meshfold_core.record_codec import NEWEST_LEVEL
@@ -30,7 +32,7 @@ from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.directory import HEARTBEAT_S, IDLE_HEARTBEAT_S
 from meshfold_mesh.member.introduced import introduce
-from meshfold_mesh.member.reporting_rate import LOW_RATE_S
+from meshfold_mesh.member.reporting_rate import LOW_RATE_CHECK_S, LOW_RATE_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.contacts import Contacts, brief_of
@@ -49,7 +51,7 @@ EARLY: Final = Limit("early_heartbeats", "heartbeats", 16, per_s=2)
 #: The rate limit, in routes, for the full heartbeats that the recipients on a subject can request. It is half
 #: of what they decode, so that they do not drop this node's heartbeats.
 RESYNCS: Final = Limit("resynced_routes", "routes", 4 * NAMES_MAX, per_s=8192)
-DELAYS_MAX: Final = 30
+DELAYS_MAX: Final = 28
 #: The maximum members that a voter reports as clones. The others follow once an operator has resolved these.
 CLONES_MAX: Final = 256
 
@@ -79,7 +81,7 @@ class Heartbeats:
         self._contacts = contacts
         self._groups = groups
         self._counter = 0
-        #: how many ms late the event loop was at the last heartbeats
+        #: how many ms late the event loop was in each of the last periods of `HEARTBEAT_S`
         self.delays_ms: deque[int] = deque([0], DELAYS_MAX)
         #: the failure that stops the node, if any. The node then reports no clean stop, so that the voters
         #: report it as missing
@@ -103,6 +105,12 @@ class Heartbeats:
         self._soon: asyncio.Handle | None = None
         #: what a voter has last sent to the nodes with the low rate, and when
         self._low_rate_sent: tuple[object, int] = (None, 0)
+        #: Interrupts the long sleep at the low rate. Checks are then frequent until this time.
+        self._wake = asyncio.Event()
+        self._alert_until_s = 0.0
+        me.reporting.check_soon = partial(scope.call_soon_threadsafe, self._check_soon)
+        watch_problems(me.graph.problems, me.reporting.check_soon)
+        scope.defer(partial(watch_problems, me.graph.problems, lambda: None))
         me.reporting.needs += (lambda: bridges.has_live_routes, lambda: trust.is_voter)
         connection.transport.on_event(self._on_transport_event)
         responder.serve(HEARTBEAT, self.answer)
@@ -124,9 +132,27 @@ class Heartbeats:
             if self._connection.transport.connected and self._is_due():
                 self._bridges.heartbeat_sent()
                 self._try_beat()
-            due = self._scope.loop.time() + HEARTBEAT_S
-            await asyncio.sleep(HEARTBEAT_S)
-            self.delays_ms.append(int(1000 * (self._scope.loop.time() - due)))
+            await self._sleep()
+
+    async def _sleep(self) -> None:
+        now = self._scope.loop.time
+        if self._last is not None and self._last.low_rate and now() >= self._alert_until_s:
+            due_s = self._scope.tick.after(LOW_RATE_CHECK_S)
+            self._wake.clear()
+            self.delays_ms.extend([0] * (round(LOW_RATE_CHECK_S / HEARTBEAT_S) - 1))
+            timer = self._scope.loop.call_at(due_s, self._wake.set)
+            try:
+                await self._wake.wait()
+            finally:
+                timer.cancel()
+        else:
+            due_s = self._scope.tick.after(HEARTBEAT_S)
+            await self._scope.tick.sleep(HEARTBEAT_S)
+        self.delays_ms.append(max(0, int(1000 * (now() - due_s))))
+
+    def _check_soon(self) -> None:
+        self._alert_until_s = self._scope.loop.time() + LOW_RATE_CHECK_S
+        self._wake.set()
 
     @property
     def interval_s(self) -> float:
@@ -137,7 +163,7 @@ class Heartbeats:
         last = self._last
         if last is None or not last.idle or last.low_rate != self._me.reporting.is_low:
             return True
-        if self._me.clock.mono_ms() - self._sent_ms >= 1000 * self.interval_s:
+        if self._me.clock.mono_ms() - self._sent_ms >= 1000 * (self.interval_s - HEARTBEAT_S / 2):
             return True
         # A voter that has restarted waits for one heartbeat.
         has_news = last.low_rate and (
@@ -168,6 +194,7 @@ class Heartbeats:
                 self._beat(closing=False)
 
     def _on_transport_event(self, event: TransportEvent) -> None:
+        self._check_soon()
         if event.kind == "connected":
             self.beat_soon()
 
@@ -176,6 +203,7 @@ class Heartbeats:
 
         This does nothing if the rate limit is reached.
         """
+        self._check_soon()
         if self._soon is None and self._early.try_charge("peers"):
             self._soon = self._scope.call_soon(self._try_beat)
 

@@ -55,7 +55,7 @@ class VoterWatch:
 
     def start(self, scope: Scope) -> None:
         """Check every `CHECK_S` from now on."""
-        scope.every("watching the voters", CHECK_S, self._watch)
+        scope.every("watching the voters", lambda: self._me.reporting.check_s(CHECK_S), self._watch)
 
     def _watch(self) -> None:
         self._check(asyncio.get_running_loop().time())

@@ -5,6 +5,7 @@ Only this module and `consumer_findings` decide what counts as a problem.
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
@@ -115,12 +116,21 @@ def findings(
         for link in report.links:
             problems += _of_link(name, link)
     problems += _of_consumers(reports)
+    problems = [_with_way_to_commands(problem, reports.get(problem.node)) for problem in problems]
     if voters is not None:
         problems += _of_voters(reports, voters)
         problems += _of_versions({**(healthy or {}), **reports})
         problems += _of_format_level(reports, voters)
         problems += _of_elections(reports, voters, all_answered=all_answered)
     return sorted(_distinct(problems), key=lambda problem: (problem.severity != "error", problem.line))
+
+
+def _with_way_to_commands(problem: Problem, report: Report | None) -> Problem:
+    if report is None or not report.standalone or "`" not in problem.line:
+        return problem
+    command = f"meshfold up --empty --state-dir {shlex.quote(report.standalone)}"
+    way = f"commands need a mesh, so first run `{command}`, and restart the gateway"
+    return structs.replace(problem, fix=f"{problem.fix}; {way}" if problem.fix else way)
 
 
 def _distinct(problems: list[Problem]) -> Iterator[Problem]:
@@ -163,6 +173,8 @@ def _listed(problem: Problem, sender: str, answering: Collection[str], *, believ
 def _of_connection(report: Report) -> Iterator[Problem]:
     """Yield connection problems. A node is healthy only if its own heartbeats return through the broker."""
     name = report.name
+    if report.standalone:
+        return
     if not report.grants:
         yield Problem(
             ProblemKind.GRANTS, name, "", f"{name}: it holds no grant", "see `meshfold grant issue`"
@@ -196,7 +208,7 @@ def _of_machine(report: Report) -> Iterator[Problem]:
 
 def _of_credentials(report: Report) -> Iterator[Problem]:
     name = report.name
-    for kind, (what, days, fix) in _OVERDUE.items():
+    for kind, (what, days, fix) in () if report.standalone else _OVERDUE.items():
         if kind not in report.expires_ms:
             continue
         left_ms = report.expires_ms[kind] - report.now_ms

@@ -262,6 +262,9 @@ class Report(Record, frozen=True, kw_only=True):
     campaigns: Annotated[dict[ElectionName, Measure], msgspec.Meta(max_length=ELECTIONS_MAX)] = {}
     leads: Annotated[list[ElectionName], msgspec.Meta(max_length=ELECTIONS_MAX)] = []
 
+    #: its state directory, if it runs without a mesh
+    standalone: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+
     # Optional sections.
     members: list[MemberRow] = []
     voter: VoterReport | None = None

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
-from collections.abc import Generator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar, cast
@@ -17,7 +15,7 @@ from meshfold_mesh.base.converters import Converters, sent_description
 from meshfold_mesh.protocol.invocations import TypedValue
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 
-__all__ = ("UNDECODED", "ValueReader", "serving_for", "time_left_s", "typed_value")
+__all__ = ("CALL_DEADLINE", "UNDECODED", "CallDeadline", "ValueReader", "time_left_s", "typed_value")
 
 T = TypeVar("T")
 
@@ -55,27 +53,17 @@ class ValueReader(Generic[T]):
 
 
 @dataclass(slots=True)
-class _Deadline:
-    #: by the monotonic clock
+class CallDeadline:
+    """The deadline of the call that is being served, by the monotonic clock. Remove it with infinity."""
+
     end_s: float
 
 
-_deadline: ContextVar[_Deadline | None] = ContextVar("meshfold deadline", default=None)
-
-
-@contextlib.contextmanager
-def serving_for(seconds: float) -> Generator[None]:
-    """Set a deadline for the calls that are made in this block. Tasks that outlive the block lose it."""
-    deadline = _Deadline(time.monotonic() + seconds)
-    token = _deadline.set(deadline)
-    try:
-        yield
-    finally:
-        deadline.end_s = math.inf
-        _deadline.reset(token)
+#: Tasks that the function has started share the object, so they lose the deadline when the call ends.
+CALL_DEADLINE: Final[ContextVar[CallDeadline | None]] = ContextVar("meshfold deadline", default=None)
 
 
 def time_left_s() -> float:
     """Return the time until the deadline of the call that is being served. It is infinite outside of one."""
-    deadline = _deadline.get()
+    deadline = CALL_DEADLINE.get()
     return math.inf if deadline is None else max(0.0, deadline.end_s - time.monotonic())

@@ -8,6 +8,7 @@ this node may publish on subjects that the sender may not.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, Generic, TypeVar
 
 from msgspec import structs
@@ -24,7 +25,7 @@ from meshfold_core.errors import (
 )
 from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import FrameKind
-from meshfold_core.ports.transport import Message
+from meshfold_core.ports.transport import PART_SUFFIX, Message
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.introduced import IdentityEnvelope, introduce
 from meshfold_mesh.member.refusals import Refusals
@@ -41,7 +42,7 @@ from meshfold_security.channel import REQUEST
 from meshfold_security.frame import ADDRESS_TAG, SENDER_TAG
 from meshfold_security.open import RESTARTED
 
-__all__ = ("Outcome", "RequestListener")
+__all__ = ("Outcome", "RequestListener", "SendPart")
 
 _log = get_logger("meshfold.mesh")
 
@@ -52,6 +53,8 @@ REJECTION_WORK: Final = 200
 Request = TypeVar("Request", bound=Query | Write)
 #: The result of handling a request, either immediate or awaitable.
 Outcome = WriteOutcome | Awaitable[WriteOutcome]
+#: Sends a part of the response to one request, before its end.
+SendPart = Callable[[ResponseMessage], None]
 #: Encrypts the response to one request.
 _Seal = Callable[[ResponseMessage], bytes]
 
@@ -70,7 +73,7 @@ class RequestListener(Generic[Request]):
         scope: Scope,
         kind: FrameKind,
         record: type[Request],
-        work: Callable[[Identity, Request], Outcome | Awaitable[ResponseMessage]],
+        work: Callable[[Identity, Request, SendPart], Outcome | Awaitable[ResponseMessage]],
         is_exempt: Callable[[Request], bool] = lambda request: False,
     ) -> None:
         """Decode messages of `kind` as `record`, and respond to each with the result of `work`.
@@ -209,9 +212,11 @@ class RequestListener(Generic[Request]):
                 seal = _asking_for_grants(seal)
         try:
             self._check_member(sender)
-            outcome = self._work(sender, request)
+            outcome = self._work(
+                sender, request, partial(self._reply, reply=reply and reply + PART_SUFFIX, seal=seal)
+            )
         except Exception as error:  # noqa: BLE001 - a request must not affect anything else
-            self._reply(self._refusal(sender, error, load), reply, seal)
+            self._reply(self.refusal(sender, error, load), reply, seal)
             return
         if isinstance(outcome, WriteOutcome):
             self._reply(self._answer(outcome), reply, seal)
@@ -223,7 +228,7 @@ class RequestListener(Generic[Request]):
             try:
                 answer = self._answer(await outcome)
             except Exception as error:  # noqa: BLE001 - as above
-                answer = self._refusal(sender, error, load)
+                answer = self.refusal(sender, error, load)
             finally:
                 self._open.release(sender.name, open_load)
             self._reply(answer, reply, seal)
@@ -238,7 +243,8 @@ class RequestListener(Generic[Request]):
             else ResponseMessage(WRITE_OUTCOME.encode(outcome))
         )
 
-    def _refusal(self, sender: Identity, error: Exception, load: int) -> ResponseMessage:
+    def refusal(self, sender: Identity, error: Exception, load: int = 1) -> ResponseMessage:
+        """Charge for a rejected request, count it, and return the response."""
         self._request_work.add(sender, load * REJECTION_WORK)
         refusals = self._refusals
         if isinstance(error, GrantDenied):

@@ -15,14 +15,18 @@ but a node that was offline has missed them.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import OrderedDict
-from typing import Any, Final
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 from msgspec import structs
 
-from meshfold_core.errors import FrameRejected, TransportTimeout
+from meshfold_core.errors import FrameRejected, MeshfoldError, TransportTimeout
 from meshfold_core.model.registry import FrameKind
+from meshfold_core.ports.transport import Message
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.member.sealing import Sealing
@@ -45,6 +49,8 @@ ATTEMPTS_MAX: Final = 8
 NONCES_MAX: Final = 1024
 #: For this long after a channel was requested, other requests to the same node do not request another.
 OFFER_MS: Final = 1_000
+#: Takes the document of a part of a response.
+_OnPart: TypeAlias = Callable[[bytes], None] | None
 _KINDS: Final = {Query: FrameKind.QUERY, Write: FrameKind.WRITE}
 
 
@@ -85,6 +91,7 @@ class Requester:
         timeout_s: float | None = None,
         *,
         as_voter: bool = False,
+        on_part: Callable[[ResponseT], None] | None = None,
     ) -> ResponseT:
         """Send a request to a node once, and return its response. Raises the same errors as `send`.
 
@@ -93,6 +100,8 @@ class Requester:
         :param timeout_s: by default, the call's own timeout
         :param as_voter: use the subject that the node serves only while it is a voter, and that every login
             allows
+        :param on_part: gets the parts of the response that precede its end; see `ResponseParts`. A part may
+            be repeated or lost
         """
         grants = [grant.raw for grant in self._me.grants.values()] if call.needs_grants else []
         query = Query(call.name, call.request_codec.encode(request, self._me.format_level), grants)
@@ -100,10 +109,21 @@ class Requester:
         tag = recipient.tag
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
         timeout_s = call.timeout_s if timeout_s is None else timeout_s
-        document = await self.send(recipient, query, subject, timeout_s)
-        return check_response(call.decode_response(document, recipient.name), recipient, self._trust.book)
 
-    async def send(self, recipient: Identity, record: Query | Write, subject: str, timeout_s: float) -> bytes:
+        def read(document: bytes) -> ResponseT:
+            return check_response(call.decode_response(document, recipient.name), recipient, self._trust.book)
+
+        take_part = None if on_part is None else lambda document: on_part(read(document))
+        return read(await self.send(recipient, query, subject, timeout_s, take_part))
+
+    async def send(
+        self,
+        recipient: Identity,
+        record: Query | Write,
+        subject: str,
+        timeout_s: float,
+        on_part: _OnPart = None,
+    ) -> bytes:
         """Send a request to a node, and return the document in its response.
 
         :raises TransportTimeout: if the node does not respond in time
@@ -116,12 +136,14 @@ class Requester:
         incarnation = self._trust.directory.incarnation(recipient.tag)
         try:
             if channel is not None and incarnation in (channel.incarnation, None):
-                answer = await self._on_channel(channel, recipient, record, subject, timeout_s, now_ms)
+                answer = await self._on_channel(
+                    channel, recipient, record, subject, timeout_s, now_ms, on_part
+                )
             if answer is None:
                 end = (
                     asyncio.get_running_loop().time() + timeout_s - (self._me.clock.mono_ms() - now_ms) / 1000
                 )
-                answer = await self._offering(recipient, record, subject, end)
+                answer = await self._offering(recipient, record, subject, end, on_part)
         except TransportTimeout as error:
             if "timeout_s" not in error.fields:
                 raise
@@ -140,6 +162,7 @@ class Requester:
         subject: str,
         timeout_s: float,
         sent_ms: int,
+        on_part: _OnPart,
     ) -> ResponseMessage | None:
         """Send a request on a channel.
 
@@ -153,8 +176,15 @@ class Requester:
             self._me.format_level,
         )
         request = channel.seal_request(_KINDS[type(record)], body, subject, sent_ms)
+
+        def open_response(data: bytes) -> ResponseMessage:
+            sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
+            answer = decode(channel.open_response(data, request), ResponseMessage)
+            self._answered_ms[channel] = self._me.clock.mono_ms()
+            return answer
+
         try:
-            data = (await self._connection.transport.request(subject, request, timeout_s=timeout_s)).data
+            data = await self._request(subject, request, timeout_s, open_response, on_part)
         except TransportTimeout:
             # A channel that has delivered responses in the meantime is only slow. Boxes are larger, and would
             # add to the delay.
@@ -171,11 +201,28 @@ class Requester:
                 " the request may have been executed",
                 subject=subject,
             )
-        sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
-        answer = decode(channel.open_response(data, request), ResponseMessage)
-        self._answered_ms[channel] = self._me.clock.mono_ms()
+        answer = open_response(data)
         self._record_shown(channel, [] if shown else grants, answer)
         return answer
+
+    async def _request(
+        self,
+        subject: str,
+        request: bytes,
+        timeout_s: float,
+        open_part: Callable[[bytes], ResponseMessage],
+        on_part: _OnPart,
+    ) -> bytes:
+        transport = self._connection.transport
+        if on_part is None:
+            return (await transport.request(subject, request, timeout_s=timeout_s)).data
+
+        def take_part(message: Message) -> None:
+            # A part that is not authentic counts as lost.
+            with contextlib.suppress(MeshfoldError):
+                on_part(open_part(message.data).document)
+
+        return (await transport.request(subject, request, timeout_s=timeout_s, on_part=take_part)).data
 
     def _record_shown(self, channel: Channel, grants: list[bytes], answer: ResponseMessage) -> None:
         if answer.error is not None or answer.lacks_grants:
@@ -184,21 +231,28 @@ class Requester:
             self._shown[channel] = grants
 
     async def _offering(
-        self, recipient: Identity, record: Query | Write, subject: str, end: float
+        self, recipient: Identity, record: Query | Write, subject: str, end: float, on_part: _OnPart
     ) -> ResponseMessage:
         """Send a request in a box, which also requests a channel unless another box has just done so."""
         now_ms = self._me.clock.mono_ms()
         offered_ms = self._offered_ms.get(recipient.tag)
         if offered_ms is not None and now_ms - offered_ms < OFFER_MS:
-            return await self._in_box(recipient, record, subject, end, offers=False)
+            return await self._in_box(recipient, record, subject, end, on_part, offers=False)
         self._offered_ms[recipient.tag] = now_ms
         try:
-            return await self._in_box(recipient, record, subject, end, offers=True)
+            return await self._in_box(recipient, record, subject, end, on_part, offers=True)
         finally:
             self._offered_ms.pop(recipient.tag, None)
 
     async def _in_box(
-        self, recipient: Identity, record: Query | Write, subject: str, end: float, *, offers: bool
+        self,
+        recipient: Identity,
+        record: Query | Write,
+        subject: str,
+        end: float,
+        on_part: _OnPart,
+        *,
+        offers: bool,
     ) -> ResponseMessage:
         for _ in range(ATTEMPTS_MAX):
             offer = self._sealing.offer_channel(recipient) if offers else None
@@ -209,15 +263,15 @@ class Requester:
                 self._me.format_level,
             )
             request = self._sealing.seal_message(_KINDS[type(record)], recipient, body, subject)
-            message = await self._connection.transport.request(
-                subject, request, timeout_s=max(0.0, end - asyncio.get_running_loop().time())
-            )
-            reply = IdentityEnvelope.parse(message.data)
+            open_part = partial(self._open_answer, expected=recipient, request=request, offer=None, grants=[])
+            timeout_s = max(0.0, end - asyncio.get_running_loop().time())
+            data = await self._request(subject, request, timeout_s, open_part, on_part)
+            reply = IdentityEnvelope.parse(data)
             # In both cases below the recipient has done nothing yet.
             if reply.sealed.startswith(WRAP_MAGIC):
                 self._take_wrap(reply, recipient)
                 continue
-            answer = self._open_answer(message.data, recipient, request, offer, record.grants)
+            answer = self._open_answer(data, recipient, request, offer, record.grants)
             if not answer.nonce:
                 return answer
             self._nonces[recipient.tag] = answer.nonce

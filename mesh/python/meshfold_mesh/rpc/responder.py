@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, Protocol
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Generic, NamedTuple, Protocol
 
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
@@ -18,12 +20,13 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.access import StoredObject
 from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.records import Query, ResponseMessage
+from meshfold_mesh.protocol.remote_errors import ErrorRecord
 from meshfold_mesh.rpc.access_checks import AccessChecks
-from meshfold_mesh.rpc.request_listener import RequestListener
+from meshfold_mesh.rpc.request_listener import RequestListener, SendPart
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_security import Identity
 
-__all__ = ("Handlers", "Responder")
+__all__ = ("Handlers", "Responder", "ResponseParts")
 
 
 #: The maximum running queries, in total and per member. Further ones wait, and the members take turns.
@@ -45,9 +48,20 @@ class Handlers(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True)
+class ResponseParts(Generic[ResponseT]):
+    """Lets the handler of a request with several items respond to some of them early."""
+
+    #: sends a part of the response
+    send: Callable[[ResponseT], None]
+    #: treats one item like a rejected request, and returns the error for the sender
+    reject: Callable[[Exception], ErrorRecord]
+
+
 class _Served(NamedTuple):
     call: Call[Any, Any]
-    handler: Callable[[Identity, Any], Awaitable[Any]]
+    #: The last argument creates the `ResponseParts`.
+    handler: Callable[[Identity, Any, Callable[[], ResponseParts[Any]]], Awaitable[Any]]
 
 
 class Responder:
@@ -106,7 +120,7 @@ class Responder:
         if call.access.needs_lookup != (lookup is not None):
             raise TypeError(f"`{call.name}` takes a lookup exactly if its access is about a stored object")
 
-        async def check_and_handle(sender: Identity, request: RequestT) -> ResponseT:
+        async def check_and_handle(sender: Identity, request: RequestT, _: object) -> ResponseT:
             if prepare is not None:
                 await prepare(sender, request)
             await self._checks.require(call.access, sender, request, lookup)
@@ -114,7 +128,27 @@ class Responder:
 
         self._served[call.name] = _Served(call, check_and_handle)
 
-    async def answer_self(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    def serve_in_parts(
+        self,
+        call: Call[RequestT, ResponseT],
+        handler: Callable[[Identity, RequestT, ResponseParts[ResponseT]], Awaitable[ResponseT]],
+    ) -> None:
+        """Like `serve`, for a handler that may send parts of its response before it returns the last one."""
+
+        async def check_and_handle(
+            sender: Identity, request: RequestT, parts: Callable[[], ResponseParts[ResponseT]]
+        ) -> ResponseT:
+            await self._checks.require(call.access, sender, request, None)
+            return await handler(sender, request, parts())
+
+        self._served[call.name] = _Served(call, check_and_handle)
+
+    async def answer_self(
+        self,
+        call: Call[RequestT, ResponseT],
+        request: RequestT,
+        on_part: Callable[[ResponseT], None] = lambda part: None,
+    ) -> ResponseT:
         """Handle a request from this node itself, without the broker.
 
         The request is checked like one from any other node.
@@ -125,8 +159,16 @@ class Responder:
         answer: ResponseT = await served.handler(
             self._me.identity,
             served.call.decode_request(call.request_codec.encode(request, self._me.format_level)),
+            partial(ResponseParts, on_part, partial(self._reject, self._me.identity, call.name)),
         )
         return answer
+
+    def _reject(self, sender: Identity, command: str, error: Exception) -> ErrorRecord:
+        if isinstance(error, MeshfoldError):
+            self._refusals.on_query(sender, command, error)
+        record = self._listener.refusal(sender, error).error
+        assert record is not None
+        return record
 
     def _find(self, name: str) -> _Served:
         served = self._served.get(name)
@@ -152,24 +194,31 @@ class Responder:
             self._refusals.reject(error.reason, f"a request of {sender.name}")
             raise
 
-    async def _run(self, served: _Served, sender: Identity, query: Query) -> bytes:
-        return served.call.response_codec.encode(
-            await served.handler(sender, self._decode(served.call, query, sender)), self._me.format_level
-        )
+    async def _run(self, served: _Served, sender: Identity, query: Query, send_part: SendPart) -> bytes:
+        def encode(response: object) -> bytes:
+            return served.call.response_codec.encode(response, self._me.format_level)
 
-    async def _run_within_budget(self, served: _Served, sender: Identity, query: Query) -> bytes:
+        def parts() -> ResponseParts[object]:
+            reject = partial(self._reject, sender, query.command)
+            return ResponseParts(lambda part: send_part(ResponseMessage(encode(part))), reject)
+
+        return encode(await served.handler(sender, self._decode(served.call, query, sender), parts))
+
+    async def _run_within_budget(
+        self, served: _Served, sender: Identity, query: Query, send_part: SendPart
+    ) -> bytes:
         async with self._slots.slot(self._me.budgets.party_of(sender.name)):
             await self._request_work.acquire(sender, served.call.work + work_of(query.args))
-            document = await self._run(served, sender, query)
+            document = await self._run(served, sender, query, send_part)
         self._request_work.add(sender, work_of(document, value_work=1))
         return document
 
-    async def _work(self, sender: Identity, query: Query) -> ResponseMessage:
+    async def _work(self, sender: Identity, query: Query, send_part: SendPart) -> ResponseMessage:
         refusals = self._refusals
         try:
             served = self._find(query.command)
             run = self._run if served.call.has_own_limits else self._run_within_budget
-            document = await run(served, sender, query)
+            document = await run(served, sender, query, send_part)
         except MeshfoldError as error:
             # Do not log an unknown command, because it is an arbitrary string that the sender chose.
             refusals.on_query(sender, query.command if query.command in self._served else "?", error)

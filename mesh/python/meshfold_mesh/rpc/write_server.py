@@ -141,7 +141,7 @@ class WriteServer:
             scope=scope.child("write requests"),
             kind=FrameKind.WRITE,
             record=Write,
-            work=self.take,
+            work=lambda sender, write, _: self.take(sender, write),
         )
         subscription = await self._connection.subscribe_with_retry(
             subject, partial(self._on_message, listener)

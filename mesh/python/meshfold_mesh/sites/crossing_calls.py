@@ -16,17 +16,27 @@ from weakref import WeakValueDictionary
 from msgspec import structs
 
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
-from meshfold_core.errors import GrantDenied, TransportTimeout, WiringError, WouldBlock
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import GrantDenied, MeshfoldError, TransportTimeout, WiringError, WouldBlock
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.reference import Reference
 from meshfold_mesh.live.payloads.server import authorize
-from meshfold_mesh.protocol.invocations import INVOKE, InvocationOutcome, InvocationRequest
+from meshfold_mesh.protocol.invocations import (
+    INVOKE,
+    InvocationOutcome,
+    InvocationOutcomes,
+    InvocationRequest,
+    Invocations,
+    SingleInvocation,
+)
 from meshfold_mesh.protocol.limits import OPEN_REQUESTS
 from meshfold_mesh.protocol.link_table import covers_for_site
 from meshfold_mesh.protocol.links import SITE_PAYLOAD, SITE_WRITE, SiteChunk, SiteWrite, SiteWritten
 from meshfold_mesh.protocol.live import ChunkPart
 from meshfold_mesh.rpc.link_runner import no_direct_link
+from meshfold_mesh.rpc.outcome_sender import OutcomeSender
+from meshfold_mesh.rpc.responder import ResponseParts
 from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.parts import LinkParts
@@ -63,7 +73,7 @@ class CrossingCalls:
         self._links = links
         self._lacks_link = lacks_link
         self._slots: WeakValueDictionary[str | bytes, FairSemaphore] = WeakValueDictionary()
-        parts.responder.serve(INVOKE, self._pass_call)
+        parts.responder.serve_in_parts(INVOKE, self._pass_calls)
         parts.responder.serve(SITE_WRITE, self._pass_write)
         parts.responder.serve(SITE_PAYLOAD, self._pass_payload)
 
@@ -96,6 +106,21 @@ class CrossingCalls:
 
     def _left_s(self, left_s: float, deadline_ms: int) -> float:
         return min(left_s, (deadline_ms - self._clock.now_ms()) / 1000)
+
+    async def _pass_calls(
+        self, sender: Identity, invocations: Invocations, parts: ResponseParts[InvocationOutcomes]
+    ) -> InvocationOutcomes:
+        outcomes = OutcomeSender(parts, len(invocations.calls))
+
+        async def pass_call(index: int, call: SingleInvocation) -> None:
+            request = InvocationRequest(invocations.address, *structs.astuple(call))
+            try:
+                outcomes.add(index, await self._pass_call(sender, request))
+            except MeshfoldError as error:
+                outcomes.reject(index, error)
+
+        await all_of(pass_call(*own) for own in enumerate(invocations.calls))
+        return await outcomes.last()
 
     async def _pass_call(self, sender: Identity, invocation: InvocationRequest) -> InvocationOutcome:
         address = self._check_request(sender, invocation.address, len(invocation.request.data))

@@ -18,7 +18,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.link_report import LinkSummary
-from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.collector import FrameCollector
@@ -85,7 +85,7 @@ class LinkParts:
     #: determines whether the node would learn of a revocation
     policy_sync: PolicySync
     voter_client: VoterClient
-    responder: Handlers
+    responder: Responder
     durable: DurableRoutes
     calls: Callable[[], CallClient]
     writes: WriteClient

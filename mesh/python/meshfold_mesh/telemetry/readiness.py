@@ -55,6 +55,8 @@ def readiness_checks(report: Report, *, free_text: bool = True) -> list[HealthLi
         ProblemKind.BROKER: "connected",
         ProblemKind.PROGRESS: f"a heartbeat came back {report.echo_age_s or 0:.1f} s ago",
     }
+    if report.standalone:
+        passed = {ProblemKind.BROKER: "not needed without a mesh"}
     if report.voter is not None:
         passed[ProblemKind.CONTROL_LOG] = "takes part"
     checks = [

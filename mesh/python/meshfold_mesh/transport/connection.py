@@ -22,7 +22,7 @@ from meshfold_core.concurrency.scope import OnFailure
 from meshfold_core.errors import ConfigError, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold_core.extras import install_hint
 from meshfold_core.logs import get_logger
-from meshfold_core.ports.transport import Message, MessageHandler
+from meshfold_core.ports.transport import PART_SUFFIX, Message, MessageHandler
 from meshfold_mesh.transport.client import UNSENT_BYTES, HardenedClient
 from meshfold_mesh.transport.dialing import RECONNECT, Dialing
 from meshfold_mesh.transport.login import Login, jwt_expiry_s
@@ -120,6 +120,10 @@ class NatsConnection:
         self.requests_out: dict[str, asyncio.Future[Message | None]] = {}
         self._inbox = f"{inbox_prefix}.{_random_token(3)}"
         self._listens = False
+        #: whether the server in use is on this machine, by its URL
+        self._are_local: dict[object, bool] = {}
+        #: what takes the parts of a response, by their subject
+        self._part_handlers: dict[str, MessageHandler] = {}
         self._loop = asyncio.get_running_loop()
 
     @property
@@ -131,7 +135,9 @@ class NatsConnection:
     def is_remote(self) -> bool:
         """Whether it is connected to a server on another machine."""
         url = self.client.connected_url
-        return url is not None and not is_local(url.geturl())
+        if url is not None and url not in self._are_local:
+            self._are_local = {url: is_local(url.geturl())}
+        return url is not None and not self._are_local[url]
 
     async def connect(self) -> None:
         """Connect to the first server that accepts the login.
@@ -295,7 +301,12 @@ class NatsConnection:
         return interest
 
     async def request(
-        self, subject: str, data: bytes, headers: Mapping[str, str] | None, timeout_s: float
+        self,
+        subject: str,
+        data: bytes,
+        headers: Mapping[str, str] | None,
+        timeout_s: float,
+        on_part: MessageHandler | None = None,
     ) -> Message:
         """Send a validated request, and return the first response.
 
@@ -312,12 +323,15 @@ class NatsConnection:
         if self.client.send(subject, data, reply, headers):
             answered: asyncio.Future[Message | None] = self._loop.create_future()
             self.requests_out[reply] = answered
+            if on_part is not None:
+                self._part_handlers[reply + PART_SUFFIX] = on_part
             timer = self._loop.call_later(timeout_s, self._settle, reply, None)
             try:
                 answer = await answered
             finally:
                 timer.cancel()
                 del self.requests_out[reply]
+                self._part_handlers.pop(reply + PART_SUFFIX, None)
         elif self.client.is_closed:
             raise TransportClosed(f"request on {subject}: the connection is closed", because="lost")
         if answer is None or (not answer.data and answer.headers.get("Status") == NO_RESPONDERS):
@@ -348,7 +362,10 @@ class NatsConnection:
             interest.end()
 
     def _on_answer(self, message: Message) -> None:
-        self._settle(message.subject, message)
+        if (on_part := self._part_handlers.get(message.subject)) is not None:
+            on_part(message)
+        else:
+            self._settle(message.subject, message)
 
     def _settle(self, reply: str, answer: Message | None) -> None:
         answered = self.requests_out.get(reply)

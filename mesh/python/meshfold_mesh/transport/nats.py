@@ -587,17 +587,26 @@ class NatsTransport:
         return made
 
     async def request(
-        self, subject: str, data: bytes, *, timeout_s: float, headers: Mapping[str, str] | None = None
+        self,
+        subject: str,
+        data: bytes,
+        *,
+        timeout_s: float,
+        headers: Mapping[str, str] | None = None,
+        on_part: MessageHandler | None = None,
     ) -> Message:
         """Send a request and return the first response.
 
+        :param on_part: gets the messages with `PART_SUFFIX` that arrive before it, and must not raise
         :raises TransportTimeout: if there is no response. Its field `no_responders` is true if nobody
             subscribes to the subject
         :raises TooLarge, WiringError, TransportClosed: as `send`
         """
         if not self._gate.is_set():
             await self._gate.wait()
-        return await self._checked(subject, data, "", headers).request(subject, data, headers, timeout_s)
+        return await self._checked(subject, data, "", headers).request(
+            subject, data, headers, timeout_s, on_part
+        )
 
     async def barrier(self, timeout_s: float = 5.0) -> None:
         """Wait until the server has processed everything that was published before.

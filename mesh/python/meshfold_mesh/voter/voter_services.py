@@ -43,7 +43,7 @@ __all__ = ("VoterServices",)
 
 #: Seconds between two checks for work that the last leader left,
 #: and between two checks of the authority's folder.
-LEAD_S: Final = 0.5
+LEAD_S: Final = 1.0
 FOLDER_S: Final = 5.0
 #: Seconds between two updates of the expected members, and the time for the last one.
 EXPECTED_S: Final = 1.0

@@ -207,7 +207,9 @@ def serve_gateway(gateway: Gateway, open_node: Callable[[], Node], for_s: float 
             loop.call_at(end_s, stop.set)
         await gateway.run(node, stop)
 
-    open_node().run(app)
+    node = open_node()
+    gateway.report_refusal(node)
+    node.run(app)
     while gateway.pop_restart_request():
         open_node().run(app)
 

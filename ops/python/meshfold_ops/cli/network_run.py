@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import math
+import os
 import signal
 import sys
 import threading
@@ -25,7 +27,9 @@ from meshfold_core.graph import Graph
 from meshfold_core.logs import printable
 from meshfold_core.model.event import Event
 from meshfold_core.stores.keyspace import Keyspace
-from meshfold_mesh.member.config.settings import load_allow_settings
+from meshfold_mesh.member.config.settings import NodeSettings, load_allow_settings, load_settings
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment import MemberFolder
 from meshfold_ops.cli.network_files import load, reloading
 from meshfold_ops.cli.options import Invocation
 from meshfold_ops.cli.support import put, say
@@ -58,6 +62,26 @@ class RunTarget(NamedTuple):
     def has_node(self) -> bool:
         """Whether the file runs on a node of a mesh."""
         return self.node is not None or self.folder is not None
+
+    def standalone_folder(self, file: Path) -> Path | None:
+        """Return the state directory of a gateway that runs without a mesh, or None if it runs in one.
+
+        :raises ConfigError: if the settings are invalid
+        """
+        settings = self.settings()
+        call = self.call
+        if settings.name or call.context or call.nats or call.creds or os.environ.get("MESHFOLD_CONTEXT"):
+            return None
+        if settings.state_dir is None:
+            return file.absolute().parent / ".meshfold" / file.stem
+        folder = Path(settings.state_dir)
+        is_in_mesh = (folder / "context.json").exists() or MemberFolder.exists(folder)
+        return None if is_in_mesh else folder / "standalone"
+
+    def settings(self) -> NodeSettings:
+        """Return the settings of the node. Raises `ConfigError` if they are invalid."""
+        options = {"name": self.node, "state_dir": None if self.folder is None else str(self.folder)}
+        return load_settings(self.config, environ=os.environ, options=options)
 
     def node_folder(self) -> Path:
         """Return the folder of the node's own files, without opening the node.
@@ -133,19 +157,31 @@ def run_gateway(
     has_other_options: bool,
 ) -> None:
     """Run a gateway until it receives a signal, or for `for_s` seconds."""
+    from meshfold_mesh.node.standalone import STANDALONE_NAME, open_standalone
     from meshfold_ops.cli.gateways import environment_of, open_gateway, serve_gateway
 
-    if has_other_options or not where.has_node:
+    if has_other_options:
         raise ConfigError(
-            f"{file} is a gateway, which stores its events and state in the state directory of a node",
-            fix="select the node with --node or --state-dir, and omit --store, --once and --watch",
-            item="--node",
+            f"{file} is a gateway, which stores its events and state in a state directory",
+            fix="omit --store, --once and --watch",
+            item="--store",
         )
-    gateway = open_gateway(
-        file, environment_of(where.config, modules, where.allowed, variables), where.node_folder
-    )
+    environment = environment_of(where.config, modules, where.allowed, variables)
+    folder = where.standalone_folder(file)
+    if folder is not None and any(mesh.state_dir == folder.resolve() for mesh in Context.running()):
+        # `meshfold up` runs the mesh of its folder.
+        where = where._replace(node=STANDALONE_NAME, folder=folder)
+        folder = None
+    if folder is None:
+        gateway = open_gateway(file, environment, where.node_folder)
+        open_node: Callable[[], Node] = where.open_node
+    else:
+        environment = dataclasses.replace(environment, has_mesh=False)
+        gateway = open_gateway(file, environment, lambda: folder / "nodes" / STANDALONE_NAME)
+        open_node = partial(open_standalone, folder, where.settings())
+        say(f"it runs without a mesh, and keeps its state in {folder}")
     with _naming_options():
-        serve_gateway(gateway, where.open_node, for_s)
+        serve_gateway(gateway, open_node, for_s)
 
 
 @contextlib.contextmanager

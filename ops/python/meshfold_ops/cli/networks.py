@@ -54,7 +54,9 @@ def run(
     ] = None,
     folder: Annotated[
         Path | None,
-        typer.Option("--state-dir", help="state directory of that node, if it has already joined"),
+        typer.Option(
+            "--state-dir", help="state directory of a node that has joined, or of a gateway without a mesh"
+        ),
     ] = None,
     store: Annotated[Path | None, typer.Option(help="persist state and pending events in this file")] = None,
     allow_files: AllowFiles = None,
@@ -82,7 +84,8 @@ def run(
     The command prints a line for each value of an exposed output. On SIGTERM or Ctrl-C, it drains the network
     and exits. It exits with 1 if the network could not drain or, with --once, if a tick failed.
 
-    A gateway requires --node or --state-dir, and reloads its file when the file changes.
+    A gateway reloads its file when the file changes. If all its routes are local, it needs no mesh, and keeps
+    its state in .meshfold beside the file, or in --state-dir.
 
     Example: meshfold network run desk.toml --once
     """

@@ -219,9 +219,20 @@ def _check_order(history: History, consumer: str, rows: list[Handled]) -> Iterat
             continue
         if row.reading >= last.get(gateway, 0):
             last[gateway] = row.reading
-        elif not (was_redriven and _may_have_been_dead(history, consumer, row.reading)):
+        elif not (
+            (was_redriven or _follows_trouble(history, row))
+            and _may_have_been_dead(history, consumer, row.reading)
+        ):
             yield Violation("out of order", consumer, f"reading {row.reading} came after {last[gateway]}")
             return
+
+
+def _follows_trouble(history: History, row: Handled) -> bool:
+    """An event whose dead letter was in no checkpoint is delivered again."""
+    return any(
+        trouble.only in (None, row.consumer) and trouble.begin <= row.at <= trouble.end + CATCH_UP_S
+        for trouble in history.troubles
+    )
 
 
 def _may_have_been_dead(history: History, consumer: str, number: int) -> bool:

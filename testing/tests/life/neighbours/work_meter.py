@@ -13,6 +13,7 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.mesh import Node
 from meshfold_mesh.protocol.records import Query
 from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.rpc.request_listener import SendPart
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity
 
@@ -33,8 +34,8 @@ class WorkMeter:
         """Meter a running node. Idempotent."""
         responder = parts_of(node).responder
 
-        def run(served: Any, sender: Identity, query: Query) -> Awaitable[Any]:
-            work = Responder._run(responder, served, sender, query)
+        def run(served: Any, sender: Identity, query: Query, send_part: SendPart) -> Awaitable[Any]:
+            work = Responder._run(responder, served, sender, query, send_part)
             return (
                 self._metered(work, node.name, query.command)
                 if member_of(sender.name) == self._member

@@ -197,7 +197,9 @@ class Commit:
                     (record.parts if replaces else record.increments)[name] = b"".join((*taken, rest[:room]))
                     yield msgspec.structs.replace(record, kind="fragment")
                     record, rest = self._record(record.index + 1), rest[room:]
-                    replaces, taken, room = False, [], RECORD_BYTES
+                    replaces = False
+                    taken = []
+                    room = RECORD_BYTES
                 taken.append(rest)
                 room -= len(rest)
             (record.parts if replaces else record.increments)[name] = b"".join(taken)

@@ -323,12 +323,12 @@ class HandlerInputs:
         reason = "it is encrypted with a key that has never existed"
         self._state.dead.add_unreadable(first, self._route, reason, header.n_events)
 
-    def finish(self, ticket: StoredTicket, seq: int) -> None:
-        """Advance the offset past an event that was handled."""
+    def finish(self, ticket: StoredTicket, numbers: Sequence[int]) -> None:
+        """Advance the offset past open events that were handled."""
         opened, pending, account = ticket
-        pending.remove(seq)
-        account.pending -= 1
-        account.delivered += 1
+        pending.difference_update(numbers)
+        account.pending -= len(numbers)
+        account.delivered += len(numbers)
         if not pending:
             self.progress.remove(opened)
 
@@ -365,7 +365,7 @@ class HandlerInputs:
 
     def _finish_failed(self, ticket: StoredTicket, seq: int, is_shared: bool) -> bool:
         """Advance the offset past a failed event. Return False if another partition counts it."""
-        self.finish(ticket, seq)
+        self.finish(ticket, [seq])
         is_counted = self._counts_shared or not is_shared
         if not is_counted:
             ticket.account.withdraw_delivered(1)

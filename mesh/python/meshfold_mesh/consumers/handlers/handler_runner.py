@@ -41,7 +41,7 @@ from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import is_transient
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.delivery.handler_calls import RETRY_FOREVER, HandlerCalls
+from meshfold_mesh.delivery.handler_calls import RETRY_FOREVER, EventQueue, HandlerCalls
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.delivery.keyed_queue import WaitingEvent
 from meshfold_mesh.durable import ReaderOffset
@@ -220,7 +220,9 @@ class HandlerRunner(TaskRunner):
         #: Owns the reading and the calls, so that both stop before the final checkpoint.
         self._working = scope.child("working")
         self._working.defer(self._inputs.close)
-        self._calls: HandlerCalls[Ticket] = self._create_calls(context, definition.spec)
+        what = f"the {definition.kind} {definition.name.consumer} of {route.text}"
+        self._retry = definition.options.retry or RETRY_FOREVER
+        self._calls = self._create_calls(context, what)
         self._shutdown = context.me.shutdown
         scope.defer(self._shutdown.track(self._running_calls))
         self._reading: asyncio.Task[object] | None = None
@@ -239,21 +241,17 @@ class HandlerRunner(TaskRunner):
     def _offset_to_save(self) -> ReaderOffset | None:
         return self._inputs.found_offset()
 
-    def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
-        task = self.definition
-        what = f"the {task.kind} {task.name.consumer} of {task.route.text}"
-        retry = task.options.retry or RETRY_FOREVER
-        counters = self._state.counters
+    def _create_calls(self, context: RunContext, what: str) -> EventQueue[Ticket]:
         return HandlerCalls[Ticket](
             graph=context.me.graph,
             recorder=context.diagnostics.recorder,
             scope=self._working,
             shutdown=context.me.shutdown,
-            spec=spec,
-            retry=retry,
+            spec=self.definition.spec,
+            retry=self._retry,
             source=self,
             what=what,
-            counters=counters,
+            counters=self._state.counters,
         )
 
     # Running
@@ -337,8 +335,9 @@ class HandlerRunner(TaskRunner):
         verdicts = self._verdicts()
         needs_payload = not self.definition.spec.takes_events
         invalid: dict[int, str] = {}
-        usable: list[Event[Any]] = []
-        for event in read.events:
+        is_checked = needs_payload or verdicts or read.invalid or read.shared
+        usable = [] if is_checked else read.events
+        for event in read.events if is_checked else ():
             seq = event.seq
             if seq in read.invalid or (
                 needs_payload and event.payload is None and event.payload_reference is None
@@ -402,28 +401,28 @@ class HandlerRunner(TaskRunner):
     def handled(self, events: Sequence[WaitingEvent[Ticket]]) -> None:
         """Advance the offset past handled events."""
         for waiting in events:
-            ticket = waiting.ticket
-            if isinstance(ticket, DeadLetterRecord):
-                self._redriving.discard(ticket.number)
-                self._remove_letters([ticket])
-            else:
-                self._inputs.finish(ticket, waiting.event.seq)
+            self._finish(waiting.ticket, [waiting.event.seq])
         self._finished(len(events))
+
+    def _finish(self, ticket: Ticket, numbers: Sequence[int]) -> None:
+        if isinstance(ticket, DeadLetterRecord):
+            self._redriving.discard(ticket.number)
+            self._remove_letters([ticket])
+        else:
+            self._inputs.finish(ticket, numbers)
 
     def on_dead_letter(self, waiting: WaitingEvent[Ticket], reason: str) -> None:
         """Turn an event into a dead letter."""
-        ticket = waiting.ticket
-        attempts = waiting.attempts + (
-            not waiting.is_unfetched
-            and waiting.attempts <= (self.definition.options.retry or RETRY_FOREVER).times
-        )
+        self._give_up(waiting.ticket, waiting.event.seq, reason, waiting.attempts, waiting.is_unfetched)
+
+    def _give_up(self, ticket: Ticket, seq: int, reason: str, failures: int, is_unfetched: bool) -> None:
+        """:param failures: the failed attempts, without a rejection"""
+        attempts = failures + (not is_unfetched and failures <= self._retry.times)
         if isinstance(ticket, DeadLetterRecord):
             self._redriving.discard(ticket.number)
             self._renew_letter(ticket, reason, attempts)
         else:
-            self._dead_letter(
-                _FailedEvent(ticket, waiting.event.seq, reason, attempts, False, waiting.is_unfetched)
-            )
+            self._dead_letter(_FailedEvent(ticket, seq, reason, attempts, False, is_unfetched))
 
     def stored_batch(self, ticket: Ticket) -> Batch | None:
         """See `EventSource.stored_batch`."""
@@ -431,9 +430,7 @@ class HandlerRunner(TaskRunner):
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
         """See `CrashLoopDetector.isolated`."""
-        if self.definition.kind == "handler":
-            # A sink writes only to its peer.
-            self._outputs.begin_call()
+        self._outputs.begin_call()
         return self._guard.isolated(event.id) if self._guard.is_isolating else None
 
     def _finished(self, events: int) -> None:
@@ -455,6 +452,7 @@ class HandlerRunner(TaskRunner):
             self._failed_events.append(event)
         while self._failed_events and self.dead.has_reserve:
             self._inputs.add_dead_letter(*self._failed_events.popleft())
+            self._state.hurry()
             self._finished(1)
 
     def _remove_letters(self, letters: Sequence[DeadLetterRecord], removal: Removal = "redriven") -> None:

@@ -41,6 +41,8 @@ __all__ = ("HandlerHeader", "HandlerState")
 
 #: Seconds between two checkpoints, unless something waits for one.
 CHECKPOINT_S: Final = 0.1
+#: The same for a busy sink whose peer stores its offset. The interval doubles up to this.
+RARE_CHECKPOINT_S: Final = 10.0
 #: Seconds after which a checkpoint that waits for the function's published events is reported as a problem.
 OUTPUTS_S: Final = 30.0
 _HEAD: Final = "handler"
@@ -147,6 +149,7 @@ class HandlerState:
         if checkpoints.lost:
             self.counters["lost_commits"] += checkpoints.lost
         self.acknowledger = Acknowledger(context.log, route)
+        self.acknowledger.on_resume = self.hurry
         #: Set if the task is a partition, which acknowledges together with the other partitions.
         self.partition: PartitionReader | None = None
         #: set when there is something to save
@@ -158,6 +161,8 @@ class HandlerState:
         self.may_have_published = False
         self._is_saving_letters = False
         self._has_ended = False
+        #: True if a checkpoint is not needed to resume
+        self.is_offset_stored_elsewhere = False
 
     @property
     def saved(self) -> Mapping[str, bytes]:
@@ -203,12 +208,24 @@ class HandlerState:
 
         It raises the errors of `Checkpoints.commit`.
         """
+        now = asyncio.get_running_loop().time
+        pause_s = 0.0
         while True:
+            idle_since_s = now()
             await self.changed.wait()
+            if now() > idle_since_s + RARE_CHECKPOINT_S:
+                pause_s = 0.0
             self.changed.clear()
             self._is_urgent.clear()
             await self._checkpoint()
-            await wait_for_event(self._is_urgent, CHECKPOINT_S)
+            is_rare = self.is_offset_stored_elsewhere and not self.acknowledger.has_waiting_producer
+            pause_s = min(max(2 * pause_s * is_rare, CHECKPOINT_S), RARE_CHECKPOINT_S)
+            await wait_for_event(self._is_urgent, pause_s)
+
+    def hurry(self) -> None:
+        """Take the next checkpoint without a pause, if they are rare."""
+        if self.is_offset_stored_elsewhere:
+            self._is_urgent.set()
 
     async def _checkpoint(self) -> None:
         """Take one checkpoint. The calls continue while it is stored."""

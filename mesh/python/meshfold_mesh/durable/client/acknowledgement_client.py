@@ -39,7 +39,7 @@ class AcknowledgementClient:
         self._directory = directory
         self._requester = requester
         #: takes the acknowledgements for this node itself
-        self.on_own: Callable[[AcknowledgeRequest], bool] = lambda request: False
+        self.on_own: Callable[[AcknowledgeRequest], AcknowledgeResponse] = lambda _: AcknowledgeResponse()
         #: an ordered set of callbacks that receive the address and the tag of a producer that begins to wait
         self.listeners: dict[Callable[[str, bytes], None], None] = {}
         #: by address and producer: its incarnation, and when the pause expires on the monotonic clock, in ms
@@ -56,12 +56,13 @@ class AcknowledgementClient:
 
         :raises TransportTimeout: if it does not respond
         """
-        if producer == self._me.identity.tag and request.level != "replicated":
-            return AcknowledgeResponse(self.on_own(request))
-        if (identity := self._directory.lookup(producer)) is None:
-            return AcknowledgeResponse()
         resumes = self._resumes
-        response = await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, request)
+        if producer == self._me.identity.tag and request.level != "replicated":
+            response = self.on_own(request)
+        elif (identity := self._directory.lookup(producer)) is None:
+            return AcknowledgeResponse()
+        else:
+            response = await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, request)
         if response.pause and resumes == self._resumes:
             until_ms = self._me.clock.mono_ms() + 1000 * PAUSE_S_MAX
             self._pauses[request.route, producer] = request.incarnation, until_ms

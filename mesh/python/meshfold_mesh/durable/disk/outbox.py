@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import deque
 from collections.abc import Callable
 from itertools import islice, takewhile
@@ -37,6 +38,8 @@ RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Rows are evicted in steps of a sixteenth of the outbox, within this range.
 EVICTED_BYTES_MIN: Final = 64 * 1024
 EVICTED_BYTES_MAX: Final = 4 * 1024 * 1024
+#: The longest time between two searches for expired rows.
+AGE_CHECK_S: Final = 60.0
 #: Receipts that are saved. After a restart the rows of the others are sent again.
 RECEIPTS_SAVED_MAX: Final = 4096
 #: Progress of more rows is saved at once.
@@ -129,6 +132,7 @@ class Outbox:
         self.link = b""
         #: the progress that is known to be on disk, and the one that was last given to the store
         self._saved = self._pending_save = _Progress()
+        self._age_checked_ms = 0
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
         #: called by `notify`
         self.on_change: Callable[[], None] = lambda: None
@@ -393,6 +397,11 @@ class Outbox:
             self.size_bytes - size_bytes,
         )
         age_s = retention.age_s
+        if may_wait and excess.events <= 0 and excess.size_bytes <= 0:
+            period_ms = 1000 * min(AGE_CHECK_S, (age_s or math.inf) / 16)
+            if age_s is None or 0 <= now_ms - self._age_checked_ms < period_ms:
+                return
+        self._age_checked_ms = now_ms
         before_ms = 0 if age_s is None else self.rows.written_since_ms(now_ms - int(age_s * 1000))
         bytes_min = min(max(EVICTED_BYTES_MIN, self.size_bytes // 16), EVICTED_BYTES_MAX) if may_wait else 0
         self._evicted(await self.rows.store.evict(self.rows.name, excess, before_ms, bytes_min=bytes_min))

@@ -72,6 +72,14 @@ class Acknowledger:
         #: the marks of the current round, and those of their producers that have begun to wait since
         self._marks: dict[_Producer, _Mark] = {}
         self._resumed: set[_Producer] = set()
+        #: called when a producer begins to wait
+        self.on_resume: Callable[[], object] = lambda: None
+
+    @property
+    def has_waiting_producer(self) -> bool:
+        """Whether a producer may wait for the next acknowledgement."""
+        is_paused = self._log.acknowledgements.is_paused
+        return not all(is_paused(*producer, mark.incarnation) for producer, mark in self._marks.items())
 
     def saved(self, *offsets: ReaderOffset, partitions: AcknowledgingPartitions | None = None) -> None:
         """Record that an offset is saved, or one for each of some partitions.
@@ -114,6 +122,7 @@ class Acknowledger:
         """Repeat the last acknowledgement: the producer was not waiting then, or was unknown to this node."""
         if (producer := _Producer(address, tag)) in self._marks:
             self._resumed.add(producer)
+            self.on_resume()
             self._was_saved.set()
 
     async def _run(self) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
@@ -326,6 +327,7 @@ class DurablePublisher(Publisher):
             return None
         writer = writer or self._publish_writer
         self._queue.offsets = writer.offsets
+        self._queue.is_of_source = bool(writer.source)
         describe = partial(self._describe, writer, rows)
         return self._queue.seal(
             events_max, stamp, rows, describe, as_draft=as_draft, keep_open=self._keeps_open
@@ -412,9 +414,21 @@ class DurablePublisher(Publisher):
         self._acknowledged.add(level, min(seq, self._queue.sealed_seq), partitions)
         self.outbox.notify()
 
-    def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
+    def wait_for_published(self, level: Level, timeout_s: float | None) -> Callable[[], Reply[None]]:
+        """See `Publisher.wait_for_published`."""
         require_reachable(self.route, level)
-        seq = self._queue.last_seq()
+        return partial(self._reached, level, self._queue.last_seq(), timeout_s)
+
+    def _reached(self, level: Level, seq: int, timeout_s: float | None) -> Reply[None]:
+        if self._state == "closed":
+            # Its event loop may have ended.
+            outcome = Future[None]()
+            try:
+                self._has_reached(Waiter(level, seq))
+                outcome.set_result(None)
+            except MeshfoldError as error:
+                outcome.set_exception(error)
+            return Reply(outcome, self._loop)
         if is_running_loop(self._loop) and self.options.token is None:
             # A task would add a tenth to the time of a single event.
             return Reply(self._when(level, seq, timeout_s), self._loop)
@@ -529,7 +543,7 @@ class DurablePublisher(Publisher):
 
     async def _flush_to(self, level: Level, timeout_s: float) -> None:
         try:
-            await self._reached(level, timeout_s)
+            await self.wait_for_published(level, timeout_s)()
         except MeshfoldError as error:
             # The writer logs its refusal, and `_close_queue` what a timeout has lost.
             if error is not self.writer.refusal and not isinstance(error, TransportTimeout):

@@ -87,6 +87,7 @@ class SealingQueue:
         self.too_large = 0
         #: see `BatchWriter.offsets`
         self.offsets: Mapping[int, bytes] = {}
+        self.is_of_source = False
         #: lost events that `raise_for_lost` has reported
         self._reported = 0
         self._final: EdgeCounters | None = None
@@ -177,7 +178,15 @@ class SealingQueue:
             )
             self.sealed_seq = batch.last_seq
         try:
-            frames = self._log.seal(self._route, batch, stamp, envelope, as_draft=as_draft, link=outbox.link)
+            frames = self._log.seal(
+                self._route,
+                batch,
+                stamp,
+                envelope,
+                as_draft=as_draft,
+                link=outbox.link,
+                is_of_source=self.is_of_source,
+            )
         except TooLarge:
             self.too_large += batch.count
             return

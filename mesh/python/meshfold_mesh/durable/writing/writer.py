@@ -35,6 +35,7 @@ from meshfold_mesh.durable.writing.announcements import Announcements
 from meshfold_mesh.durable.writing.indexer import Indexer
 from meshfold_mesh.durable.writing.local_index import LocalIndex
 from meshfold_mesh.durable.writing.sender import OutboxSender
+from meshfold_mesh.member.reporting_rate import LOW_RATE_CHECK_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.store import DeclareResponse
@@ -293,10 +294,7 @@ class RouteWriter:
         outbox = self.outbox
         grants = set(me.grants)
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(IDLE_S):
-                    await outbox.until(lambda: outbox.confirmed < outbox.last)
-            await asyncio.sleep(CONFIRM_S)
+            await self._wait_for_round()
             if grants != me.grants.keys():
                 grants = set(me.grants)
                 self.sender.verify_soon()
@@ -313,6 +311,26 @@ class RouteWriter:
                 )
             else:
                 self._scope.clear("sending")
+
+    async def _wait_for_round(self) -> None:
+        """At the low rate, confirmations arrive only once a minute."""
+        outbox = self.outbox
+        sender = self.sender
+        tick = self._scope.tick
+        is_low = self._me.reporting.is_low
+
+        def needs_round() -> bool:
+            if is_low:
+                return sender.is_urgent or outbox.is_nearly_full or sender.error is not None
+            return outbox.confirmed < outbox.last
+
+        if not needs_round():
+            try:
+                async with asyncio.timeout_at(tick.after(LOW_RATE_CHECK_S if is_low else IDLE_S + CONFIRM_S)):
+                    await outbox.until(needs_round)
+            except TimeoutError:
+                return
+        await tick.sleep(CONFIRM_S)
 
     async def clean_up(self) -> None:
         """Delete the rows that are no longer needed, and save the progress.

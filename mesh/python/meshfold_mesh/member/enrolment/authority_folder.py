@@ -171,6 +171,16 @@ class AuthorityFolder:
         write_private(self.path / "access", b"closed")
 
     @classmethod
+    def open_or_found(cls, state_dir: Path, now_ms: int) -> AuthorityFolder:
+        """Open the authority of an open mesh. On first use it is created, with its key file beside it."""
+        folder = state_dir / "authority"
+        key_file = state_dir / "root.key"
+        if not (folder / "root.sealed").exists():
+            lock = RootLock.file(key_file) if key_file.exists() else RootLock.new_file(key_file)
+            return cls.found(folder, os.urandom(16), lock, now_ms, is_open=True)
+        return cls.open(folder)
+
+    @classmethod
     def found(
         cls, path: Path, cluster: bytes, lock: RootLock, now_ms: int, *, is_open: bool = False
     ) -> AuthorityFolder:

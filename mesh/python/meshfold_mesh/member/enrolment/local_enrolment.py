@@ -48,6 +48,7 @@ __all__ = (
     "identity_of",
     "local_identity",
     "local_voters",
+    "own_all_routes",
 )
 
 OPERATOR = "operator"
@@ -58,6 +59,7 @@ GRANT_MS = 30 * 86_400_000
 #: Logins are valid for a day, and renewed after two thirds of it.
 LOGIN_S = LOGIN_S_MAX
 VOTERS_MAX = 7
+_OWNS_ALL = "owns-all-routes"
 
 
 class LocalEnrolmentStore:
@@ -302,6 +304,8 @@ def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
         operator=name in (OPERATOR, operator_of(authority.issuer.certificate.identity_pub)),
     )
     folder = context.state_dir / "nodes" / escape_token(name)
+    if authority.is_open and (folder / _OWNS_ALL).exists():
+        capabilities += (Capability(Action.OWN, "read.>"),)
     # Reuse the same grant on every start, so that revoking it has an effect.
     own = folder / "local.grant"
     revoked = own.with_name(own.name + REVOKED_SUFFIX).exists()
@@ -312,6 +316,13 @@ def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
         write_private(own, grant.raw)
     store = LocalEnrolmentStore(authority, folder, keys)
     return Enrolment(keys, identity, read_grants(folder), authority.issuer.trust, context.voters, store)
+
+
+def own_all_routes(state_dir: Path, name: str) -> None:
+    """Let the first grant of a node in an open mesh cover the routes of every owner."""
+    folder = state_dir / "nodes" / escape_token(name)
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    (folder / _OWNS_ALL).touch()
 
 
 def grant_locally(context: Context, name: str, capabilities: Sequence[Capability], now_ms: int) -> Grant:

@@ -190,6 +190,7 @@ class Reporter:
             revision=self.revision,
             server=self.server,
             connected=connection.transport.connected,
+            standalone=str(me.context.state_dir) if me.context.standalone else "",
             echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),
             heartbeat_s=self._heartbeats.interval_s,
             delay_ms=max(self._heartbeats.delays_ms),

@@ -18,27 +18,32 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import math
+import time
 from collections import Counter
 from contextvars import copy_context
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Literal, Self
 
-from meshfold_core.concurrency.contexts import run_in_context
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
+from meshfold_mesh.base.deadlines import Deadlines
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.delivery.call_threads import CallThreads
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest, TypedValue
+from meshfold_mesh.protocol.invocations import InvocationOutcome, SingleInvocation, TypedValue
 from meshfold_mesh.protocol.limits import OPEN_CALLS, REQUEST_BYTES
 from meshfold_mesh.protocol.raised_errors import RaisedError
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rpc.call_route import CallRoute
-from meshfold_mesh.rpc.call_values import ValueReader, serving_for, typed_value
+from meshfold_mesh.rpc.call_values import CALL_DEADLINE, CallDeadline, ValueReader, typed_value
+from meshfold_mesh.rpc.outcome_sender import OutcomeSender
 from meshfold_mesh.telemetry import Recorder
 from meshfold_mesh.telemetry.app_spans import call_span
 from meshfold_security import Identity
@@ -49,6 +54,20 @@ __all__ = ("CallServer",)
 CANCEL_S: Final = 5.0
 
 _log = get_logger("meshfold.mesh")
+
+
+@dataclass(slots=True, eq=False)
+class _OpenCall:
+    """A call that was accepted."""
+
+    caller: Identity
+    party: str
+    load: int
+    invocation: SingleInvocation
+    #: by the clock of the event loop
+    end_s: float
+    state: Literal["new", "queued", "running"] = "new"
+    is_expired: bool = False
 
 
 class CallServer(Bridge):
@@ -79,18 +98,18 @@ class CallServer(Bridge):
         self._threads = CallThreads(spec.name, spec.function)
         self._slots = FairSemaphore(spec.concurrency)
         self._budget = me.budgets.create(OPEN_CALLS, call.text)
-        #: the deadline of each open call
-        self._open: dict[asyncio.Timeout, None] = {}
-        #: those of the calls from other nodes that have not begun
-        self._queued: set[asyncio.Timeout] = set()
+        self._open: dict[_OpenCall, asyncio.Task[None]] = {}
+        self._deadlines = Deadlines(self._scope, self._expire)
         self._context = copy_context()
         self._tally: Counter[str] = Counter()
         #: the classes of the errors that were logged
         self._logged: set[type] = set()
         self._scope.defer(announcing.close)
         self._scope.defer(self._threads.close)
+        self._calls = self._scope.child("calls")
         self._scope.defer(me.shutdown.track(self._running))
         self._scope.child("shutdown").spawn_threadsafe("waiting", self._decline_queued_at_shutdown)
+        self._scope.defer(self._deadlines.stop)
         self._scope.defer(self._finish)
         self._scope.call_soon_threadsafe(self._become_ready)
 
@@ -113,67 +132,79 @@ class CallServer(Bridge):
         counted = {name: self._tally[name] for name in ("handled", "failed", "cancelled", "declined")}
         return counted | {"waiting": len(self._open)}
 
-    async def answer(self, caller: Identity, invocation: InvocationRequest) -> InvocationOutcome:
-        """Run the function, unless the call is late or too many are open.
+    def take(self, caller: Identity, invocations: list[SingleInvocation], outcomes: OutcomeSender) -> None:
+        """Run the function for each call, unless that is late or too many are open.
 
-        :raises GrantDenied: if the caller may not make this call
-        :raises FrameRejected: with reason `limit` if the budget of its grant is exceeded
-        :raises SchemaMismatch, DecodeError: if the request does not match the schema
+        A call is rejected with `GrantDenied` if the caller may not make it, with `FrameRejected` beyond the
+        budget of its grant, and with `SchemaMismatch` or `DecodeError` if it does not match the schema.
         """
-        size_bytes = len(invocation.request.data)
-        self._trust.admit_request(caller, self.route, size_bytes)
-        party = self._me.budgets.party_of(caller.name)
-        load = 1 + size_bytes // REQUEST_BYTES
-        if invocation.site and party.startswith(LINK_PREFIX):
-            party = f"@{invocation.site}"
-        if not self._accepts(caller):
-            return self._decline("not_served")
-        if self._me.clock.now_ms() >= invocation.deadline_ms:
-            return self._decline("late")
-        if invocation.known_schema and not self._requests.knows(invocation.request.schema_id):
-            return InvocationOutcome("undescribed", self._me.clock.now_ms())
-        if not self._budget.try_charge(party, load):
-            return self._decline("busy")
+        member = self._me.budgets.party_of(caller.name)
+        is_link = member.startswith(LINK_PREFIX)
+        now_s = self._loop.time()
+        now_ms = self._me.clock.now_ms()
+        accepts = self._accepts(caller)
+        for index, invocation in enumerate(invocations):
+            size_bytes = len(invocation.request.data)
+            try:
+                self._trust.admit_request(caller, self.route, size_bytes)
+            except MeshfoldError as error:
+                outcomes.reject(index, error)
+                continue
+            party = f"@{invocation.site}" if is_link and invocation.site else member
+            call = _OpenCall(
+                caller, party, 1 + size_bytes // REQUEST_BYTES, invocation, now_s + invocation.left_s
+            )
+            if not accepts or now_ms >= invocation.deadline_ms:
+                outcomes.add(index, self._decline("late" if accepts else "not_served"))
+            elif invocation.known_schema and not self._requests.knows(invocation.request.schema_id):
+                outcomes.add(index, InvocationOutcome("undescribed", now_ms))
+            elif not self._budget.try_charge(party, call.load):
+                outcomes.add(index, self._decline("busy"))
+            else:
+                serving = self._serve(call, index, outcomes)
+                self._open[call] = self._context.run(self._calls.spawn, "serving a call", serving)
+                self._deadlines.add(call, call.end_s)
+
+    async def _serve(self, call: _OpenCall, index: int, outcomes: OutcomeSender) -> None:
         try:
-            outcome = await run_in_context(self._context.copy(), self._run_in_time(caller, party, invocation))
+            outcome = await self._run_in_time(call)
+        except Exception as error:  # noqa: BLE001 - a request must not affect anything else
+            outcomes.reject(index, error)
+        else:
+            if (answer := outcome.answer) is not None and answer.schema_id == call.invocation.known_schema:
+                outcome = InvocationOutcome(outcome.state, outcome.now_ms, TypedValue(answer.data, b""))
+            outcomes.add(index, outcome)
         finally:
-            self._budget.release(party, load)
-        if (answer := outcome.answer) is not None and answer.schema_id == invocation.known_schema:
-            return InvocationOutcome(outcome.state, outcome.now_ms, TypedValue(answer.data, b""))
-        return outcome
+            del self._open[call]
+            self._deadlines.discard(call)
+            self._budget.release(call.party, call.load)
 
     def _decline(self, state: Literal["not_served", "busy", "late"]) -> InvocationOutcome:
         self._tally["declined"] += 1
         return InvocationOutcome(state, self._me.clock.now_ms())
 
-    async def _run_in_time(
-        self, caller: Identity, party: str, invocation: InvocationRequest
-    ) -> InvocationOutcome:
+    async def _run_in_time(self, call: _OpenCall) -> InvocationOutcome:
+        invocation = call.invocation
         request = self._requests.read(invocation.request)
-        end_s = self._loop.time() + invocation.left_s
-        deadline = asyncio.timeout_at(end_s)
-        has_begun = False
+        deadline = CallDeadline(time.monotonic() + call.end_s - self._loop.time())
         try:
-            async with deadline:
-                self._open[deadline] = None
-                if not self._me.is_ours(caller):
-                    self._queued.add(deadline)
-                await self._slots.acquire(party)
-                self._queued.discard(deadline)
-                if not self._accepts(caller) or self._me.clock.now_ms() >= invocation.deadline_ms:
-                    self._slots.release(party)
-                    return self._decline("late" if self._accepts(caller) else "not_served")
-                has_begun = True
-                with serving_for(end_s - self._loop.time()):
-                    return await self._outcome(party, request, invocation.traceparent or None)
-        except TimeoutError:
-            if not has_begun:
-                return self._decline("late" if self._accepts(caller) else "not_served")
-            self._tally["cancelled"] += 1
-            return InvocationOutcome("cancelled", self._me.clock.now_ms())
+            if not call.is_expired:
+                call.state = "queued"
+                await self._slots.acquire(call.party)
+                if self._accepts(call.caller) and self._me.clock.now_ms() < invocation.deadline_ms:
+                    call.state = "running"
+                    CALL_DEADLINE.set(deadline)
+                    return await self._outcome(call.party, request, invocation.traceparent or None)
+                self._slots.release(call.party)
+        except asyncio.CancelledError:
+            if not call.is_expired:
+                raise
+            if call.state == "running":
+                self._tally["cancelled"] += 1
+                return InvocationOutcome("cancelled", self._me.clock.now_ms())
         finally:
-            self._open.pop(deadline, None)
-            self._queued.discard(deadline)
+            deadline.end_s = math.inf
+        return self._decline("late" if self._accepts(call.caller) else "not_served")
 
     async def _outcome(self, party: str, request: object, parent: str | None) -> InvocationOutcome:
         call = self._call
@@ -245,18 +276,22 @@ class CallServer(Bridge):
 
     def _decline_queued(self) -> None:
         """Let the callers try another server now, instead of after the running calls."""
-        self._expire([deadline for deadline in self._open if deadline in self._queued])
+        for call in self._open:
+            if call.state != "running" and not self._me.is_ours(call.caller):
+                self._expire(call)
 
-    def _expire(self, deadlines: list[asyncio.Timeout]) -> None:
-        for deadline in deadlines:
-            if not deadline.expired():
-                deadline.reschedule(self._loop.time())
+    def _expire(self, call: _OpenCall) -> None:
+        # A task that is cancelled before it begins would not respond.
+        if not call.is_expired and call.state != "new":
+            self._open[call].cancel()
+        call.is_expired = True
 
     async def _finish(self) -> None:
         """Wait for the running calls, and then cancel the rest."""
         self._decline_queued()
         await self._me.shutdown.finish(self._running)
-        self._expire(list(self._open))
+        for call in self._open:
+            self._expire(call)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CANCEL_S):
                 await poll_until(lambda: not self._open)

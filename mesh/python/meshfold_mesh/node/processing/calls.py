@@ -13,9 +13,11 @@ from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.processing.call_server import CallServer
-from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest
+from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationOutcomes, Invocations
 from meshfold_mesh.rpc.call_client import CallClient
 from meshfold_mesh.rpc.call_route import CallRoute
+from meshfold_mesh.rpc.outcome_sender import OutcomeSender
+from meshfold_mesh.rpc.responder import ResponseParts
 from meshfold_mesh.telemetry import Recorder
 from meshfold_security import Identity
 
@@ -73,8 +75,14 @@ class Calls:
             self._servers[address] = server
             return server
 
-    async def answer(self, caller: Identity, invocation: InvocationRequest) -> InvocationOutcome:
-        """Handle the request `invoke`. It raises the errors of `CallServer.answer`."""
-        if self._serves(invocation.address):
-            return await self._servers[invocation.address].answer(caller, invocation)
-        return InvocationOutcome("not_served", self._me.clock.now_ms())
+    async def answer(
+        self, caller: Identity, invocations: Invocations, parts: ResponseParts[InvocationOutcomes]
+    ) -> InvocationOutcomes:
+        """Handle the request `invoke`."""
+        outcomes = OutcomeSender(parts, len(invocations.calls))
+        if self._serves(invocations.address):
+            self._servers[invocations.address].take(caller, invocations.calls, outcomes)
+        else:
+            for index in range(len(invocations.calls)):
+                outcomes.add(index, InvocationOutcome("not_served", self._me.clock.now_ms()))
+        return await outcomes.last()

@@ -259,7 +259,7 @@ class PipelineRunner:
                 with contextlib.suppress(WouldBlock):
                     graph.try_publish(route, read_ns)
 
-        FailureLog(self._me.name, graph).start(scope)
+        FailureLog(self._me.name, graph).start(scope, self._me.reporting)
         replayed: list[Route[Any]] = []
         for route in stored:
             if not route.has_history:

@@ -121,6 +121,8 @@ class PolicyStore:
         self._low_rate_sent = (b"", 0)
         #: the last record for the other nodes, and when it was first sent
         self._first_sent = (b"", 0)
+        #: what its own last key packet was created from
+        self._own_keys: object = None
         #: the record that heartbeats may confirm, its confirmation, and when `publish` has last checked it
         self._confirmed: tuple[PolicyRecord, bytes, int] | None = None
         self._sealer = sealer
@@ -682,10 +684,17 @@ class PolicyStore:
             _log.warning("%s gets no key packet: %s", grantee.name, error)
 
     def _install_own_keys(self) -> None:
+        """Install a packet if its keys may have changed, and otherwise once a minute."""
         me = self._me
-        if me.grants:
-            own = self._trust.book.grants_of(me.identity.tag)
+        if not me.grants:
+            return
+        own = list(self._trust.book.grants_of(me.identity.tag))
+        named = self.named_routes.get(me.identity.tag, ())
+        slots = list(self.tree.slots(own, self.record.epochs, self._stamped_ms(), named, None))
+        content = self.record, [grant.hash for grant in own], slots, me.clock.mono_ms() // 60_000
+        if content != self._own_keys:
             self._policy_sync.install(self.packet_for(me.identity, own), own=self.record)
+            self._own_keys = content
 
     async def publish(self) -> None:
         """Publish the record after each change, and confirm it regularly. This node applies it first."""
