@@ -120,3 +120,15 @@ async def test_after_an_outage_it_hears_the_voters_at_once(
         await mesh.advance(9)
         assert not any("majority" in problem for problem in (await mesh.status()).problems)
     assert not (await mesh.status()).problems
+
+
+@pytest.mark.parametrize("phase_s", [0.0, 2.5])
+async def test_a_heartbeat_between_two_checks_does_not_delay_the_next_one(
+    simulated_mesh: SimulatedMesh, meter: mf.Node, phase_s: float
+) -> None:
+    await simulated_mesh.advance(phase_s)
+    meter.bridge.graph.problems.report("sensor", "the sensor is hot")
+    await simulated_mesh.advance(55)
+    for _ in range(20):
+        await simulated_mesh.advance(0.5)
+        assert ((await meter.diagnostics.report()).echo_age_s or 0) <= 60.5

@@ -132,6 +132,17 @@ def test_what_needs_a_mesh_says_so(tmp_path: Path) -> None:
     assert not (tmp_path / ".meshfold").exists()
 
 
+def test_it_starts_its_saved_version_if_the_file_is_damaged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "line.toml"
+    route = 'routes.a = { address = "press/line/a", schema = "int", local = true }'
+    file.write_text(f'format = "meshfold-network/1"\nname = "line"\n{route}')
+    run(file)
+    file.write_text(file.read_text()[:-1])
+    assert "is not applied" in run(file) + caplog.text
+
+
 def test_a_gateway_with_a_folder_of_a_mesh_stays_in_it(mesh: LocalMesh, tmp_path: Path) -> None:
     file = tmp_path / "line.toml"
     route = 'routes.a = { address = "operator/line/a", schema = "int", local = true }'

@@ -163,7 +163,9 @@ class Heartbeats:
         last = self._last
         if last is None or not last.idle or last.low_rate != self._me.reporting.is_low:
             return True
-        if self._me.clock.mono_ms() - self._sent_ms >= 1000 * (self.interval_s - HEARTBEAT_S / 2):
+        # It is sent at the last check that is in time.
+        early_s = (LOW_RATE_CHECK_S if last.low_rate else HEARTBEAT_S) - HEARTBEAT_S / 2
+        if self._me.clock.mono_ms() - self._sent_ms >= 1000 * (self.interval_s - early_s):
             return True
         # A voter that has restarted waits for one heartbeat.
         has_news = last.low_rate and (

@@ -63,6 +63,10 @@ class RunTarget(NamedTuple):
         """Whether the file runs on a node of a mesh."""
         return self.node is not None or self.folder is not None
 
+    def has_state(self, file: Path) -> bool:
+        """Return whether an earlier version of a gateway file may be saved."""
+        return self.has_node or _folder_beside(file).exists()
+
     def standalone_folder(self, file: Path) -> Path | None:
         """Return the state directory of a gateway that runs without a mesh, or None if it runs in one.
 
@@ -73,7 +77,7 @@ class RunTarget(NamedTuple):
         if settings.name or call.context or call.nats or call.creds or os.environ.get("MESHFOLD_CONTEXT"):
             return None
         if settings.state_dir is None:
-            return file.absolute().parent / ".meshfold" / file.stem
+            return _folder_beside(file)
         folder = Path(settings.state_dir)
         is_in_mesh = (folder / "context.json").exists() or MemberFolder.exists(folder)
         return None if is_in_mesh else folder / "standalone"
@@ -106,6 +110,10 @@ class RunTarget(NamedTuple):
             state_dir=self.folder,
             wait=math.inf,
         )
+
+
+def _folder_beside(file: Path) -> Path:
+    return file.absolute().parent / ".meshfold" / file.stem
 
 
 def run_network(

@@ -98,7 +98,7 @@ def run(
     allowed |= {"programs": allow_programs, "secrets": allow_secrets}
     where = RunTarget(call, node, folder, config, allowed)
     has_other_options = once or watch or store is not None
-    if may_be_gateway(file) if where.has_node and not has_other_options else is_gateway(file):
+    if may_be_gateway(file) if where.has_state(file) and not has_other_options else is_gateway(file):
         return run_gateway(file, actors, var, where, for_s, has_other_options=has_other_options)
     holds = run_network(file, actors, where, store, for_s=for_s, once=once, watch=watch)
     raise typer.Exit(0 if holds else 1)
