@@ -52,7 +52,9 @@ class OutcomeSender:
             self._loop.call_soon(self._send)
 
     def _take(self) -> InvocationOutcomes:
-        ready, self._ready, self._ready_bytes = self._ready, [], 0
+        ready = self._ready
+        self._ready = []
+        self._ready_bytes = 0
         return InvocationOutcomes(ready)
 
     def _send(self) -> None:
