@@ -132,3 +132,19 @@ async def test_a_heartbeat_between_two_checks_does_not_delay_the_next_one(
     for _ in range(20):
         await simulated_mesh.advance(0.5)
         assert ((await meter.diagnostics.report()).echo_age_s or 0) <= 60.5
+
+
+@pytest.mark.mesh(rules=RULES, voters=("v1", "v2", "v3"))
+async def test_a_voter_that_has_missed_the_change_of_the_rate_hears_it_again_at_once(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    voter = parts_of(await mesh.until(lambda: mesh.node("v3")))
+    node = await mesh.start("meter")
+    await node.publish(KWH.of("meter"), 1, until="broker")
+    with mesh.disconnect("v3"):
+        # The messages that wait for the voter are lost.
+        await mesh.restart("broker")
+        await mesh.advance(20)
+        assert is_low(node)
+    await mesh.until(lambda: voter.trust.directory.alive(bytes.fromhex(node.id)), 15)

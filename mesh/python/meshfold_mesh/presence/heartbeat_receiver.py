@@ -29,7 +29,7 @@ from meshfold_mesh.member.policy_sync import OTHER_LIFE, PolicySync
 from meshfold_mesh.member.route_claims import RouteUse, parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.presence.heartbeat_stream import PULSE, RESYNC, HeartbeatReader
+from meshfold_mesh.presence.heartbeat_stream import BEAT_NOW, PULSE, RESYNC, HeartbeatReader
 from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.protocol.limits import HEARTBEAT_BYTES
 from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta, Tally, decode
@@ -160,6 +160,8 @@ class HeartbeatReceiver:
         try:
             if message.data.startswith(PULSE):
                 self._on_pulse(message)
+            elif message.data == BEAT_NOW:
+                self._heartbeats.beat_soon()
             elif message.data.startswith(RESYNC):
                 self._heartbeats.resync(message.data[len(RESYNC) :].decode(errors="replace"))
             else:

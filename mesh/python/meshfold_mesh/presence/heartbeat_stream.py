@@ -26,12 +26,14 @@ from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta, Tally
 from meshfold_security import CLOCK_MS_MAX
 from meshfold_security.hash_chain import HashChain, steps_between
 
-__all__ = ("NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter", "announced")
+__all__ = ("BEAT_NOW", "NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter", "announced")
 
 #: First bytes of a pulse, and of the request for a whole heartbeat.
 #: A signed heartbeat begins with a smaller number.
 PULSE: Final = b"MP\x01"
 RESYNC: Final = b"MR\x01"
+#: The request for an early heartbeat.
+BEAT_NOW: Final = b"MB\x01"
 #: The age at which a heartbeat is signed again. Pulses are accepted only as long as the signed heartbeat
 #: would be.
 SIGN_MS: Final = CLOCK_MS_MAX * 2 // 3

@@ -36,7 +36,7 @@ from meshfold_mesh.member.reporting_rate import LOW_RATE_CHECK_S, LOW_RATE_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.contacts import Contacts, brief_of
-from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter, announced
+from meshfold_mesh.presence.heartbeat_stream import BEAT_NOW, NAMES_MAX, HeartbeatWriter, announced
 from meshfold_mesh.protocol.contacts import HEARTBEAT, FollowOwner, FollowOwnerResponse
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
@@ -197,8 +197,17 @@ class Heartbeats:
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         self._check_soon()
-        if event.kind == "connected":
-            self.beat_soon()
+        if event.kind != "connected":
+            return
+        self.beat_soon()
+        if self._trust.is_voter:
+            # It may have missed that a node has changed to the low rate, and would report it as silent.
+            with contextlib.suppress(TransportClosed):
+                self._send(BEAT_NOW, (self._low_rate_subject,))
+
+    @property
+    def _low_rate_subject(self) -> str:
+        return self._connection.subjects.voter_beat(self._me.identity.tag, is_low_rate=True)
 
     def beat_soon(self) -> None:
         """Send a heartbeat early, because a node is waiting for it.
@@ -247,9 +256,7 @@ class Heartbeats:
         last_news, sent_ms = self._low_rate_sent
         if news != last_news or self._sent_ms - sent_ms >= 1000 * LOW_RATE_S:
             brief = structs.replace(brief_of(heartbeat), idle=True, low_rate=True)
-            self._send(
-                brief, (self._connection.subjects.voter_beat(self._me.identity.tag, is_low_rate=True),)
-            )
+            self._send(brief, (self._low_rate_subject,))
             self._low_rate_sent = news, self._sent_ms
 
     def _compose(self, counter: int, closing: bool) -> Heartbeat:
