@@ -154,6 +154,16 @@ def test_events_of_one_time_are_all_in_time_without_any_out_of_orderness(how: st
     assert installed.counters.dropped == {"late": 1}
 
 
+def test_an_event_that_misses_only_some_of_its_windows_is_counted_as_late() -> None:
+    graph = Graph()
+    seen: list[int] = []
+    installed = graph.pipe(IN).hopping_window("10ns", "5ns", aggregate=count()).observe(seen.append)
+    for time in (1, 6, 11, 7, 30):
+        graph.publish(IN, 1, time=time)
+    assert seen == [1, 2, 3, 1]
+    assert installed.describe().stages[0].gauges["late"] == 1
+
+
 def test_values_published_without_times_share_one_and_none_of_them_is_late() -> None:
     clock = ManualClock(5_000)
     graph = Graph(clock=clock, seed=1)

@@ -120,8 +120,8 @@ class _Run:
         #: the final results of the edited consumer before its deploy
         self._published: list[mf.Event[float]] = []
         self._sources = {side: SimulatedSource() for side in plan.sides}
-        #: the readings of the devices that cannot reach their source
-        self._buffers: dict[str, list[Reading]] = {}
+        #: the readings of the devices that cannot reach their source, each with what happens to it
+        self._buffers: dict[str, list[tuple[Reading, str]]] = {}
         #: what happens to the next reading, and the signer, route, run and number of each lost one
         self._loss = ""
         self._hidden: set[tuple[bytes, bytes, bytes, int]] = set()
@@ -151,7 +151,9 @@ class _Run:
             status = await site.status()
             findings = [*status.problems, *status.warnings]
             for row in (await site.command("consumer ls --json")).json["consumers"]:
-                if row["counters"].get("late") and any(row["name"] in line for line in findings):
+                own = [line for line in findings if row["name"] in line]
+                # An event that misses only some of its windows is a gap, but is not counted as dropped.
+                if own and (row["counters"].get("late") or any("as late" in line for line in own)):
                     self._outcome.late.add(row["name"])
                 lost = {"dead": row["dead"], "missed": row["missed"]}
                 if any(lost.values()) and not plan.loss:
@@ -388,8 +390,8 @@ class _Run:
                 )
             event = await node.publish(route, float(reading.value), key=reading.key, time=time_ns)
             self._outcome.record(reading, event.time)
-        elif reading.device in self._buffers and not loss:
-            self._buffers[reading.device].append(reading)
+        elif reading.device in self._buffers:
+            self._buffers[reading.device].append((reading, loss))
         else:
             self._sources[reading.side].send(
                 "no number" if loss else float(reading.value), key=reading.key, time=time_ns
@@ -419,7 +421,8 @@ class _Run:
     async def _reconnect(self, who: str) -> None:
         if who in self._outages:
             self._outages.pop(who).end()
-        for reading in self._buffers.pop(who, ()):
+        for reading, loss in self._buffers.pop(who, ()):
+            self._loss = loss
             await self._publish(reading)
 
     async def _cause_loss(self, what: str, site: SimulatedMesh, name: str) -> None:

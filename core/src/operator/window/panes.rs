@@ -259,6 +259,7 @@ impl<S: Shape> Windowed<S> {
                 .filter(|end| *end <= open.done)
         {
             // It is in time only for the later ones of its windows.
+            self.state.late += 1;
             self.watermarks
                 .lose_late(key, &item, (first, open.done), out);
         }

@@ -15,7 +15,7 @@ import meshfold as mf
 from meshfold_mesh.live.base import Level
 from testing.tests.life.advice import PAUSE_S
 from testing.tests.life.model.advice import FLEET
-from testing.tests.life.model.history import Billing, Finding, Metered, Row, RowId, Rows, Table
+from testing.tests.life.model.history import Billing, Finding, Loss, Metered, Row, RowId, Rows, Table
 from testing.tests.life.model.violation import CLEAR_S
 from testing.tests.life.plant import OFFICE, Plant
 from testing.tests.life.world import OWN_ERROR
@@ -63,6 +63,7 @@ class _Fleet:
         self._has_check = dice.random() < 0.4
         self._totals_input = dice.choice(("readings", BILLS))
         self._placement: dict[str, Any] = dice.choice(({}, {}, {"failover": True}, {"partitions": 2}))
+        self._loses_checkpoints = self._new_centre in incidents and not self._placement
         retention = BRIEF if self._is_brief else "30d"
         self._kwh = mf.route("{meter}/power/kwh", int, retention=retention)
         self._checked = mf.route("billing/energy/checked", int, retention=retention)
@@ -268,7 +269,7 @@ publishes = ["billing/>"]
     def _new_centre(self, step: int) -> None:
         self._suspects.append(None)
         # Without failover, the retirement is a gap in the outputs, and the new node may repeat some.
-        self._billing.may_lose |= not self._placement
+        self._billing.may_lose |= self._loses_checkpoints
         self._steps[step + 1].append(partial(self._mesh.replace, CENTRE))
 
     def _wipe(self, step: int) -> None:
@@ -307,6 +308,15 @@ publishes = ["billing/>"]
                     is_marked = other.is_marked or "STATE_PARTIAL" in event.taints
                     rows[row_id] = Row(other.value + event.value, is_marked)
         return rows
+
+    async def _unread(self) -> list[Loss]:
+        """Return the times whose input had expired when a new centre started."""
+        return [
+            Loss(name, gap.device or "", gap.since or 0, gap.until)
+            for name, route in ROUTES.items()
+            for gap in (await self._node(OFFICE).history(route)).gaps
+            if gap.reason == "before_start"
+        ]
 
     async def _record_all(self, width_ns: int = PERIOD_NS) -> None:
         """Have each meter record shortly after the start of the next window."""
@@ -357,6 +367,8 @@ publishes = ["billing/>"]
 
         await advice.follow_all()
         billing.outcomes.append(await self._rows())
+        if self._loses_checkpoints and self._is_brief:
+            billing.unread = await self._unread()
         billing.reset = set(
             re.findall(r"(\S+)/\w+: \d+ commits lost", "\n".join((await mesh.status()).warnings))
         )

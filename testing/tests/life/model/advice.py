@@ -52,7 +52,7 @@ def expected_rows(billing: Billing) -> dict[RowId, int]:
 
 def _check_billing(billing: Billing, followed: list[Advice]) -> Iterator[Violation]:
     expected = expected_rows(billing)
-    losses = [loss for advice in followed for loss in advice.accepted]
+    losses = [loss for advice in followed for loss in advice.accepted] + billing.unread
     losses += [Loss(consumer, "", 0, None) for consumer in sorted(billing.reset)]
     for rows in billing.outcomes:
         for row_id in sorted(expected.keys() | rows.keys()):

@@ -439,6 +439,8 @@ class Billing:
     prices: list[Metered] = field(default_factory=list[Metered])
     #: the consumers of which `status` says for good that their checkpoints were lost
     reset: set[str] = field(default_factory=set[str])
+    #: what `history` lists as preceding the input of a centre that has started again without checkpoints
+    unread: list[Loss] = field(default_factory=list[Loss])
     #: the windows that end by this event time must be final
     due_ns: int = 0
     #: the rows after all advice was followed, and after a further rewind of everything
