@@ -92,7 +92,7 @@ def _run(bench: Bench, name: str, server: Role, caller: Role, rounds: int) -> Us
 
 def measure(*, quick: bool) -> list[Comparison]:
     """Measure the cost of a call in all processes."""
-    rounds = 1 if quick else 150
+    rounds = 1 if quick else 1000
     with Bench() as bench:
         ours = _run(bench, "meshfold", bench.member("quality", Ours), bench.member("kiln", Ours), rounds)
     with Bench() as bench:

@@ -19,7 +19,7 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 import meshfold as mf
-from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member
+from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Usage
 from benchmarks.workloads.kiln import Reading, reading
 from meshfold.connectors import HttpApi
 
@@ -63,7 +63,7 @@ class Peer:
         return f"http://127.0.0.1:{listener.getsockname()[1]}"
 
 
-def _us_per_batch(bench: Bench, name: str, url: str, token: str, batches: int) -> float:
+def _publish(bench: Bench, name: str, url: str, token: str, batches: int) -> Usage:
     events = [{"key": value.machine, "value": vars(value)} for value in map(reading, range(RECORDS))]
     with httpx.Client(
         headers={"Authorization": f"Bearer {token}"}, trust_env=False, timeout=WAIT_S
@@ -77,7 +77,7 @@ def _us_per_batch(bench: Bench, name: str, url: str, token: str, batches: int) -
         send(range(WARM_UP))
         with bench.measuring(f"http-api-{name}") as usage:
             send(range(WARM_UP, WARM_UP + batches))
-    return usage.us_each(batches)
+    return usage
 
 
 def measure(*, quick: bool) -> list[Comparison]:
@@ -87,15 +87,22 @@ def measure(*, quick: bool) -> list[Comparison]:
         url = bench.member("api", Ours).call("serve")
         with bench.mesh().node("operator") as operator:
             token = operator.tokens.create("kiln").result()
-        ours = _us_per_batch(bench, "meshfold", url, token, batches)
+        ours = _publish(bench, "meshfold", url, token, batches)
     with Bench() as bench:
         url = bench.role("api", Peer).call("serve", bench.plain_broker())
-        each, whole = (
-            _us_per_batch(bench, unit, f"{url}/{unit}", token, batches) for unit in ("record", "batch")
-        )
+        each, whole = (_publish(bench, unit, f"{url}/{unit}", token, batches) for unit in ("record", "batch"))
+    peer = "Starlette + nats-py"
+    ours_us = ours.us_each(batches)
     return [
-        Comparison("HTTP publish, 100 records: CPU", "µs/batch", ours, "Starlette + nats-py", each),
+        Comparison("HTTP publish, 100 records: CPU", "µs/batch", ours_us, peer, each.us_each(batches)),
         Comparison(
-            "the same, but the peer sends one message: CPU", "µs/batch", ours, "Starlette + nats-py", whole
+            "the same, but the peer sends one message: CPU", "µs/batch", ours_us, peer, whole.us_each(batches)
+        ),
+        Comparison(
+            "the same: a sequential client waits",
+            "ms/batch",
+            1e3 * ours.seconds / batches,
+            peer,
+            1e3 * whole.seconds / batches,
         ),
     ]

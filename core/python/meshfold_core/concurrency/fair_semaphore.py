@@ -49,7 +49,7 @@ class FairSemaphore:
         self._held[party] -= 1
         if not self._held[party]:
             del self._held[party]
-        while self._free and (next_party := self._next_party()) is not None:
+        while self._waiters and self._free and (next_party := self._next_party()) is not None:
             waiter = next(iter(self._waiters[next_party]))
             if not waiter.cancelled():
                 self._waiters.move_to_end(next_party)

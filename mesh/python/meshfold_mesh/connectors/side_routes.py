@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any, Final, Literal, TypeVar
 
 from meshfold_core.model.route import Route
@@ -40,12 +41,17 @@ class RefusedRecord:
 
 def quality_route(into: Route[Any]) -> Route[Quality]:
     """Return the route `STREAM-quality`. Raises `WiringError` if that name is too long."""
-    return _companion(into, "quality", Schema.json(Quality))
+    return _companion(into, "quality", _schema(Quality))
 
 
 def refused_route(into: Route[Any]) -> Route[RefusedRecord]:
     """Return the route `STREAM-refused`. Raises `WiringError` if that name is too long."""
-    return _companion(into, "refused", Schema.json(RefusedRecord))
+    return _companion(into, "refused", _schema(RefusedRecord))
+
+
+@cache
+def _schema(record: type) -> Schema[Any]:
+    return Schema.json(record)
 
 
 def _companion(into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:

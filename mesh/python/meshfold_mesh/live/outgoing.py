@@ -140,8 +140,11 @@ class OutgoingBridge(Publisher):
         if self._state != "ready" or not is_running_loop(self._scope.loop):
             self._scope.call_soon_threadsafe(self._pump)
         elif self._on_demand:
-            # No reader waits for these events. Those of a slow route are not worth a wake-up of their own.
-            self._pacer.send_in(0.0 if self._pacer.is_quiet else UNREAD_WINDOW_S)
+            # No reader waits for these events. Those of a slow route are not worth a timer.
+            if self._pacer.is_quiet:
+                self._pump()
+            else:
+                self._pacer.send_in(UNREAD_WINDOW_S)
         else:
             self._pacer.event_arrived()
         self._activity.changed.add(self._address)
@@ -253,8 +256,8 @@ class OutgoingBridge(Publisher):
 
     def _send_frame(self) -> bool:
         """Send the next batch. Return False if there is none, or it may not be sent now."""
-        stamp = self._clock.stamp()
-        if not self._transport.connected or not self._rule.may_seal(self.route, stamp >> 16):
+        stamp = 0 if self._on_demand else self._clock.stamp()
+        if stamp and not (self._transport.connected and self._rule.may_seal(self.route, stamp >> 16)):
             if self._retry is None and self._queue.tap.pending:
                 self._retry = self._scope.call_later(RETRY_S, self._retry_send)
             return False

@@ -149,7 +149,7 @@ class MeshTrust:
 
         :raises GrantDenied: if it is not
         """
-        if self._awaits_renewal(action, route):
+        if self.allows(action, route):
             return
         try:
             self.book.require(self._me.identity.tag, action, route.addr)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from types import UnionType
 from typing import Any, Generic, TypeVar, overload
 
@@ -27,7 +28,7 @@ class CallRoute(Generic[Request, Response]):
         self.request = request
         self.response = response
 
-    @property
+    @cached_property
     def text(self) -> str:
         """`OWNER/FAMILY/NAME`, as it is written in the rules."""
         address = self.request.addr

@@ -47,9 +47,12 @@ class ValueReader(Generic[T]):
 
     def read(self, value: TypedValue) -> T:
         """Return a value in this schema. Raises `SchemaMismatch` or `DecodeError` if it does not fit."""
-        if self.route.schema is UNDECODED:
+        schema = self.route.schema
+        if schema is UNDECODED:
             return cast("T", value)
-        return self.route.schema.decode(self._converters.find(value.schema_id, value.description)(value.data))
+        if value.schema_id == schema.id:
+            return schema.decode(value.data)
+        return schema.decode(self._converters.find(value.schema_id, value.description)(value.data))
 
 
 @dataclass(slots=True)

@@ -483,6 +483,10 @@ class HardenedClient(Client):
 
     async def _send_ping(self, future: asyncio.Future[bool] | None = None) -> None:
         """A PING overtakes buffered messages: `test_flush_is_not_a_barrier`."""
+        if future is None and self.arrivals.silent_s < self.options["ping_interval"] / 2:
+            # The periodic one is not needed while the server is sending.
+            self._pings_outstanding = 0
+            return
         self._pongs.append(asyncio.get_running_loop().create_future() if future is None else future)
         # A reconnect clears `_pongs`. The PONG of a buffered PING would then answer a later one.
         if self.is_connected:

@@ -21,10 +21,13 @@ import inspect
 import math
 import time
 from collections import Counter
+from collections.abc import Awaitable
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Literal, Self
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final, Literal, Self, cast
 
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
@@ -53,6 +56,8 @@ __all__ = ("CallServer",)
 #: Seconds that cancelled calls have to end.
 CANCEL_S: Final = 5.0
 
+_PARTY: Final = attrgetter("party")
+
 _log = get_logger("meshfold.mesh")
 
 
@@ -66,6 +71,8 @@ class _OpenCall:
     invocation: SingleInvocation
     #: by the clock of the event loop
     end_s: float
+    #: its position in its message
+    index: int
     state: Literal["new", "queued", "running"] = "new"
     is_expired: bool = False
 
@@ -143,6 +150,7 @@ class CallServer(Bridge):
         now_s = self._loop.time()
         now_ms = self._me.clock.now_ms()
         accepts = self._accepts(caller)
+        calls: list[_OpenCall] = []
         for index, invocation in enumerate(invocations):
             size_bytes = len(invocation.request.data)
             try:
@@ -151,29 +159,34 @@ class CallServer(Bridge):
                 outcomes.reject(index, error)
                 continue
             party = f"@{invocation.site}" if is_link and invocation.site else member
-            call = _OpenCall(
-                caller, party, 1 + size_bytes // REQUEST_BYTES, invocation, now_s + invocation.left_s
-            )
             if not accepts or now_ms >= invocation.deadline_ms:
                 outcomes.add(index, self._decline("late" if accepts else "not_served"))
             elif invocation.known_schema and not self._requests.knows(invocation.request.schema_id):
                 outcomes.add(index, InvocationOutcome("undescribed", now_ms))
-            elif not self._budget.try_charge(party, call.load):
-                outcomes.add(index, self._decline("busy"))
             else:
-                serving = self._serve(call, index, outcomes)
+                load = 1 + size_bytes // REQUEST_BYTES
+                calls.append(_OpenCall(caller, party, load, invocation, now_s + invocation.left_s, index))
+        for party, own in groupby(calls, _PARTY):
+            self._start(party, list(own), outcomes)
+
+    def _start(self, party: str, calls: list[_OpenCall], outcomes: OutcomeSender) -> None:
+        """Start the calls that fit into the budget of their party, and decline the others."""
+        all_fit = self._budget.try_charge(party, sum([call.load for call in calls]))
+        for call in calls:
+            if all_fit or self._budget.try_charge(party, call.load):
+                serving = self._serve(call, outcomes)
                 self._open[call] = self._context.run(self._calls.spawn, "serving a call", serving)
                 self._deadlines.add(call, call.end_s)
+            else:
+                outcomes.add(call.index, self._decline("busy"))
 
-    async def _serve(self, call: _OpenCall, index: int, outcomes: OutcomeSender) -> None:
+    async def _serve(self, call: _OpenCall, outcomes: OutcomeSender) -> None:
         try:
             outcome = await self._run_in_time(call)
         except Exception as error:  # noqa: BLE001 - a request must not affect anything else
-            outcomes.reject(index, error)
+            outcomes.reject(call.index, error)
         else:
-            if (answer := outcome.answer) is not None and answer.schema_id == call.invocation.known_schema:
-                outcome = InvocationOutcome(outcome.state, outcome.now_ms, TypedValue(answer.data, b""))
-            outcomes.add(index, outcome)
+            outcomes.add(call.index, outcome)
         finally:
             del self._open[call]
             self._deadlines.discard(call)
@@ -194,7 +207,7 @@ class CallServer(Bridge):
                 if self._accepts(call.caller) and self._me.clock.now_ms() < invocation.deadline_ms:
                     call.state = "running"
                     CALL_DEADLINE.set(deadline)
-                    return await self._outcome(call.party, request, invocation.traceparent or None)
+                    return await self._outcome(call.party, request, invocation)
                 self._slots.release(call.party)
         except asyncio.CancelledError:
             if not call.is_expired:
@@ -206,10 +219,12 @@ class CallServer(Bridge):
             deadline.end_s = math.inf
         return self._decline("late" if self._accepts(call.caller) else "not_served")
 
-    async def _outcome(self, party: str, request: object, parent: str | None) -> InvocationOutcome:
+    async def _outcome(self, party: str, request: object, invocation: SingleInvocation) -> InvocationOutcome:
         call = self._call
         try:
-            with call_span(self._recorder, "serve", call.request.text, call.text, parent):
+            with call_span(
+                self._recorder, "serve", call.request.text, call.text, invocation.traceparent or None
+            ):
                 answer = typed_value(call.response, await self._run(party, request), "the answer")
         except Exception as error:  # noqa: BLE001 - the caller raises it
             return self._failed(error)
@@ -220,6 +235,8 @@ class CallServer(Bridge):
             # The function awaited something that was cancelled.
             return self._failed(RuntimeError(repr(error)))
         self._tally["handled"] += 1
+        if answer.schema_id == invocation.known_schema:
+            answer = TypedValue(answer.data, b"")
         return InvocationOutcome("ok", self._me.clock.now_ms(), answer)
 
     async def _run(self, party: str, request: object) -> object:
@@ -230,7 +247,7 @@ class CallServer(Bridge):
         in_thread = None
         try:
             if self._spec.is_async:
-                result = self._spec.function(request)
+                result = await cast("Awaitable[object]", self._spec.function(request))
             else:
                 in_thread = self._threads.call(request)
                 result = await asyncio.shield(in_thread)
