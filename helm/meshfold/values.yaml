@@ -37,6 +37,8 @@ mesh:
   name: mesh
   # -- Restore the mesh from backups, instead of creating one. In an empty namespace, the first voter waits for its backup, and no worker starts until you remove the value. An existing mesh is not replaced: its workers keep running, but new kinds of workers do not start, and no member is retired.
   restore: false
+  # -- Output of `meshfold voter recovery-hash`, for a new mesh. Only that recovery key can replace a stolen root key.
+  recoveryKeyHash: ""
   root:
     # -- Secret with the passphrase that encrypts the root key of the mesh. The voters can read it until you delete it. Empty: an install hook generates a passphrase, in an immutable secret that the voters cannot read and that stays after `helm uninstall`.
     existingSecret: ""

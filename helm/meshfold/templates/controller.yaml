@@ -7,6 +7,7 @@
 {{- $_ := set $plan "selector" (include "meshfold.selector" . | replace ": " "=" | replace "\"" "" | replace "\n" ",") }}
 {{- $_ := set $plan "delete_root_secret" (empty $root.existingSecret) }}
 {{- $_ := set $plan "restore" .Values.mesh.restore }}
+{{- $_ := set $plan "recovery_hash" .Values.mesh.recoveryKeyHash }}
 {{- $_ := set $plan "gateway_files" .Values.gatewayFiles }}
 {{- $_ := set $plan "links" .Values.links }}
 {{- with .Values.rules }}

@@ -18,7 +18,13 @@ from meshfold_mesh.durable import Retention
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.protocol.link_token import SiteToken
-from meshfold_mesh.protocol.links import LINK_PLAN, LINK_VOTERS_CHANGED, LinkPlanQuery, ReportRevocations
+from meshfold_mesh.protocol.links import (
+    LINK_PLAN,
+    LINK_VOTERS_CHANGED,
+    LinkPlanQuery,
+    ReportSiteKeys,
+    SiteKeys,
+)
 from meshfold_mesh.protocol.members import INVITE_PUT
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.sites.folder import LinkFolder
@@ -190,7 +196,7 @@ async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_tha
     link = ship.node("link-1")
     assert link is not None and old_list is not None and known_voters.current is not None
     earlier, forged = (
-        ReportRevocations("local", SiteVoters.write(thief.authority.issuer, voters))
+        ReportSiteKeys("local", SiteKeys(b"", SiteVoters.write(thief.authority.issuer, voters)))
         for voters in (old_list, known_voters.current)
     )
     await link.admin.query(LINK_VOTERS_CHANGED, earlier)

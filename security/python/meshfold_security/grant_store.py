@@ -201,6 +201,14 @@ class GrantStore:
         self.policy = policy
         self._decisions.clear()
 
+    def replace_root(self, grant_root: bytes) -> None:
+        """Trust only a new root key. Forget all grants and the policy, which a thief may have signed."""
+        self.roots = frozenset({grant_root})
+        self.policy = Policy(0, frozenset())
+        self._grants.clear()
+        self._refused.clear()
+        self._decisions.clear()
+
     def set_issuer_expiries(self, ends_ms: Mapping[bytes, int]) -> None:
         """Set when each issuer expires, in ms since 1970, by the public key that signs its grants."""
         self._issuer_expiries = ends_ms

@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +30,7 @@ from meshfold_security.codec import Reader
 from meshfold_security.derived_keys import EnrolKey
 from meshfold_security.grant import NO_END, Grant
 from meshfold_security.keys import check_ed25519_public, check_x25519_public, load_secret, save_secret, verify
+from meshfold_security.root_chain import RootChain, RootKeys
 
 __all__ = ("Issuer", "IssuerCertificate", "Trust")
 
@@ -40,6 +41,7 @@ AUTHORITY_DOMAIN: Final = b"MF1 authority\0"
 DEPTH: Final = 2
 CERTIFICATES_MAX: Final = 128
 _FORM: Final = ">2sB16s32s32s32sQQ32s64s"
+CERTIFICATE_BYTES: Final = struct.calcsize(_FORM)
 EVERYTHING: Final = Action(sum(Action))
 
 
@@ -107,10 +109,36 @@ class Trust:
     identity_root: bytes
     grant_root: bytes
     certificates: tuple[bytes, ...] = ()
+    #: a `RootChain` that ends with these keys
+    roots: bytes = b""
+
+    @classmethod
+    def of_signer(cls, certificate: IssuerCertificate, grant_root: bytes, roots: bytes) -> Trust:
+        """Return the mesh that has certified an issuer. The caller must compare its `fingerprint`.
+
+        :param roots: its `RootChain`, if its root keys were replaced
+        :raises FrameRejected: if a signature is invalid, or the chain ends with other keys
+        """
+        chain = RootChain(roots)
+        chain.verify(certificate.cluster)
+        if chain and chain.last != (certificate.root_pub, grant_root):
+            raise FrameRejected("root", "the issuer belongs to another authority")
+        certificate.verify(cluster=certificate.cluster, root_pub=certificate.root_pub)
+        return cls(certificate.cluster, certificate.root_pub, grant_root, roots=roots)
+
+    @property
+    def chain(self) -> RootChain:
+        """The root keys that the mesh has had."""
+        return RootChain(self.roots)
+
+    @property
+    def first_roots(self) -> RootKeys:
+        """The keys with which the mesh was created."""
+        return self.chain.first if self.roots else RootKeys(self.identity_root, self.grant_root)
 
     @property
     def authority_hash(self) -> bytes:
-        """The hash of the mesh's id and root keys.
+        """The hash of the mesh's id and its current root keys.
 
         Join tokens contain it, so a broker cannot substitute another authority.
         """
@@ -118,8 +146,22 @@ class Trust:
 
     @property
     def fingerprint(self) -> str:
-        """32 hex digits that identify the mesh."""
-        return self.authority_hash[:16].hex()
+        """32 hex digits that identify the mesh. They stay the same when its root keys are replaced."""
+        return Trust(self.cluster, *self.first_roots).authority_hash[:16].hex()
+
+    def with_roots(self, roots: bytes) -> Trust:
+        """Merge an untrusted `RootChain`. If it replaces the root keys, the result has no issuers.
+
+        :raises FrameRejected: if it is invalid, or does not continue what is known
+        """
+        if self.roots.startswith(roots):
+            return self
+        chain = RootChain(roots)
+        chain.verify(self.cluster)
+        if not chain.startswith(self.roots) or chain.first != self.first_roots:
+            raise FrameRejected("root", "the root chain names another recovery key, or another mesh")
+        certificates = self.certificates if chain.rotations == self.chain.rotations else ()
+        return Trust(self.cluster, *chain.last, certificates, bytes(chain))
 
     def issuers(self) -> frozenset[bytes]:
         """Return the public keys that may sign identities.
@@ -148,7 +190,7 @@ class Trust:
         known = [*self.certificates, *fresh]
         if len(known) > CERTIFICATES_MAX:
             raise FrameRejected("limit", f"more than {CERTIFICATES_MAX} certificates of issuers")
-        return Trust(self.cluster, self.identity_root, self.grant_root, tuple(known))
+        return replace(self, certificates=tuple(known))
 
 
 class Issuer(Signer):
@@ -164,11 +206,14 @@ class Issuer(Signer):
         enrol_key: EnrolKey,
         certificate: IssuerCertificate,
         delegation: Grant,
+        roots: bytes = b"",
     ) -> None:
         super().__init__(certificate.cluster, identity_key, grant_key, delegation)
         self.enrol_key = enrol_key
         self.certificate = certificate
         self.delegation = delegation
+        #: the `RootChain` as of its creation
+        self.roots = RootChain(roots)
 
     @property
     def trust(self) -> Trust:
@@ -178,46 +223,27 @@ class Issuer(Signer):
             self.certificate.root_pub,
             self.delegation.links[0].issuer_pub,
             (self.certificate.raw,),
+            bytes(self.roots),
         )
 
     @classmethod
-    def generate(cls, authority: Authority, *, not_before_ms: int, not_after_ms: int) -> Issuer:
-        """Generate the keys of a new issuer and certify them with the root's keys."""
-        return cls._certified(
-            authority,
-            (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), EnrolKey.generate()),
-            not_before_ms,
-            not_after_ms,
-        )
-
-    def sibling(self, authority: Authority, *, not_before_ms: int, not_after_ms: int) -> Issuer:
-        """Generate an issuer with signing keys of its own, which opens the same join requests as this one."""
-        keys = (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), self.enrol_key)
-        return self._certified(authority, keys, not_before_ms, not_after_ms)
-
-    def with_enrol_key(self, key: bytes) -> Issuer:
-        """Return a copy of this issuer with a newer enrolment key.
-
-        Do not save the copy, because its certificate still contains the original key.
-        """
-        return Issuer(self._identity_key, self._grant_key, EnrolKey(key), self.certificate, self.delegation)
-
-    def sign_with_certificate(self, domain: bytes, data: bytes) -> bytes:
-        """Return this issuer's certificate, followed by its signature of the data.
-
-        See `IssuerCertificate.of_signer`.
-        """
-        return self.certificate.raw + self.sign(domain, data)
-
-    @classmethod
-    def _certified(
+    def generate(
         cls,
         authority: Authority,
-        keys: tuple[Ed25519PrivateKey, Ed25519PrivateKey, EnrolKey],
+        *,
         not_before_ms: int,
         not_after_ms: int,
+        enrol_key: EnrolKey | None = None,
+        roots: bytes = b"",
     ) -> Issuer:
-        identity, grant, enrol = keys
+        """Generate the keys of a new issuer and certify them with the root's keys.
+
+        :param enrol_key: that of the other issuers of the mesh, if it has any
+        :param roots: the `RootChain` that ends with `authority`
+        """
+        identity = Ed25519PrivateKey.generate()
+        grant = Ed25519PrivateKey.generate()
+        enrol = enrol_key or EnrolKey.generate()
         grant_pub = grant.public_key().public_bytes_raw()
         body = struct.pack(
             _FORM[:-3],
@@ -235,7 +261,44 @@ class Issuer(Signer):
         delegation = authority.issue_grant(
             grant_pub, (Capability(EVERYTHING, ">"),), not_after_ms=NO_END, depth_left=DEPTH
         )
-        return cls(identity, grant, enrol, certificate, delegation)
+        return cls(identity, grant, enrol, certificate, delegation, roots)
+
+    def sibling(self, authority: Authority, *, not_before_ms: int, not_after_ms: int) -> Issuer:
+        """Generate an issuer with signing keys of its own, which opens the same join requests as this one."""
+        return self.generate(
+            authority,
+            not_before_ms=not_before_ms,
+            not_after_ms=not_after_ms,
+            enrol_key=self.enrol_key,
+            roots=self.roots,
+        )
+
+    def with_enrol_key(self, key: bytes) -> Issuer:
+        """Return a copy of this issuer with a newer enrolment key.
+
+        Do not save the copy, because its certificate still contains the original key.
+        """
+        return Issuer(
+            self._identity_key, self._grant_key, EnrolKey(key), self.certificate, self.delegation, self.roots
+        )
+
+    def copy_of(self, grant: Grant) -> Grant:
+        """Sign what another issuer has granted."""
+        return self.issue_grant(
+            grant.subject_pub,
+            grant.capabilities,
+            not_before_ms=grant.not_before_ms,
+            not_after_ms=grant.not_after_ms,
+            policy_epoch=grant.policy_epoch,
+            depth_left=grant.links[-1].depth_left,
+        )
+
+    def sign_with_certificate(self, domain: bytes, data: bytes) -> bytes:
+        """Return this issuer's certificate, followed by its signature of the data.
+
+        See `IssuerCertificate.of_signer`.
+        """
+        return self.certificate.raw + self.sign(domain, data)
 
     def save(self, directory: Path) -> None:
         """Write the private keys to new files with mode 0600, and the certificate and the delegation."""
@@ -250,6 +313,7 @@ class Issuer(Signer):
             "enrol.key": self.enrol_key.raw,
             "certificate": self.certificate.raw,
             "delegation": self.delegation.raw,
+            "roots": bytes(self.roots),
         }
 
     @classmethod
@@ -261,6 +325,7 @@ class Issuer(Signer):
         try:
             certificate = IssuerCertificate.parse((directory / "certificate").read_bytes())
             delegation = Grant.parse((directory / "delegation").read_bytes())
+            roots = (directory / "roots").read_bytes() if (directory / "roots").exists() else b""
         except OSError as error:
             raise ConfigError(
                 f"cannot read the mesh's issuer in {directory}: {error.strerror}",
@@ -275,4 +340,5 @@ class Issuer(Signer):
             EnrolKey(load_secret(directory / "enrol.key")),
             certificate,
             delegation,
+            roots,
         )

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from meshfold_core.errors import FrameRejected
@@ -107,6 +108,13 @@ class PolicyTracker:
         self.record = record
         self._learned.append((record.policy_epoch, now_ms))
         return True
+
+    def forget(self) -> None:
+        """End the grace period, and accept a record of any rank next, because the root keys were replaced."""
+        self.record = replace(self.record, policy_epoch=0, log_index=0, signatures=())
+        self._learned.clear()
+        self._heard_ms = None
+        self._save(b"")
 
     def age_ms(self, now_ms: int) -> int | None:
         """Return how long ago a valid policy arrived, in ms. None if none has arrived since the start."""

@@ -41,6 +41,7 @@ class _Statement(msgspec.Struct, array_like=True):
     certificate: bytes
     grant_root: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
     former: Annotated[list[FormerProducer], msgspec.Meta(max_length=FORMER_MAX)]
+    roots: bytes = b""
 
 
 _STATEMENT: Final = Codec("link.revocations", _Statement)
@@ -49,30 +50,31 @@ _STATEMENT: Final = Codec("link.revocations", _Statement)
 class Revocations(NamedTuple):
     """A revocation list whose signatures have been verified."""
 
-    #: the fingerprint of the mesh that signed it
-    fingerprint: str
+    #: the mesh that signed it
+    mesh: Trust
     issuer: IssuerCertificate
     former: list[FormerProducer]
 
     @staticmethod
     def write(issuer: Issuer, former: Sequence[FormerProducer]) -> bytes:
         """Sign a statement as a voter."""
-        body = _STATEMENT.encode(_Statement(issuer.certificate.raw, issuer.trust.grant_root, list(former)))
+        body = _STATEMENT.encode(
+            _Statement(issuer.certificate.raw, issuer.trust.grant_root, list(former), issuer.roots.if_rotated)
+        )
         return body + issuer.sign(DOMAIN, body)
 
     @classmethod
     def check(cls, raw: bytes) -> Revocations:
-        """Check the signatures of a statement. The caller must compare its `fingerprint`.
+        """Check the signatures of a statement. The caller must compare the fingerprint of its `mesh`.
 
         :raises FrameRejected: if it is malformed, or no issuer of that mesh signed it
         """
         body = raw[:-SIGNATURE_BYTES]
         signed_data = _STATEMENT.decode_untrusted(body, "format")
         issuer = IssuerCertificate.parse(signed_data.certificate)
-        issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
         verify(issuer.identity_pub, DOMAIN, body, raw[-SIGNATURE_BYTES:])
         return cls(
-            Trust(issuer.cluster, issuer.root_pub, signed_data.grant_root).fingerprint,
+            Trust.of_signer(issuer, signed_data.grant_root, signed_data.roots),
             issuer,
             signed_data.former,
         )

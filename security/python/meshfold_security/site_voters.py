@@ -15,7 +15,6 @@ from meshfold_core.errors import FrameRejected
 from meshfold_security.codec import Reader
 from meshfold_security.issuer import Issuer, Trust
 from meshfold_security.keys import check_x25519_public, verify
-from meshfold_security.tunnel import Card
 from meshfold_security.voter_list import VoterList
 
 __all__ = ("SiteVoters",)
@@ -37,8 +36,8 @@ class SiteVoters(NamedTuple):
         return voucher_pub + issuer.sign(DOMAIN, voucher_pub + voters.encode()) + voters.encode()
 
     @classmethod
-    def check(cls, raw: bytes, card: Card) -> SiteVoters:
-        """Verify a statement of the mesh on a card.
+    def check(cls, raw: bytes, mesh: Trust) -> SiteVoters:
+        """Verify a statement of a mesh.
 
         :raises FrameRejected: if the list is not in force in that mesh, or none of its voters has signed
         """
@@ -47,7 +46,7 @@ class SiteVoters(NamedTuple):
         signature = reader.take(64)
         check_x25519_public(voucher_pub)
         voters = VoterList.parse(raw[reader.at :])
-        voters.verify(Trust(card.cluster, card.identity_root, card.grant_root))
+        voters.verify(mesh)
         for voter in voters.voters if voters.has_majority else ():
             with contextlib.suppress(FrameRejected):
                 verify(voter.certificate.identity_pub, DOMAIN, voucher_pub + raw[reader.at :], signature)

@@ -77,7 +77,7 @@ _APPLICATION: Final = struct.Struct(">32s16s32s32s32s")
 
 
 class Card(NamedTuple):
-    """The public keys of one end: those of its `LinkKey`, and the roots of its mesh."""
+    """The public keys of one end: those of its `LinkKey`, and the first root keys of its mesh."""
 
     #: signs its statements
     node_pub: bytes
@@ -88,9 +88,14 @@ class Card(NamedTuple):
     tunnel_pub: bytes
 
     @property
+    def mesh(self) -> Trust:
+        """Its mesh, before any rotation of the root keys."""
+        return Trust(self.cluster, self.identity_root, self.grant_root)
+
+    @property
     def fingerprint(self) -> str:
         """32 hex digits that identify the mesh."""
-        return Trust(self.cluster, self.identity_root, self.grant_root).fingerprint
+        return self.mesh.fingerprint
 
 
 class LinkKey(ForkGuarded):
@@ -153,7 +158,7 @@ def write_application(secret: bytes, card: Card, introduction: bytes) -> bytes:
 
     The proof is bound to `card`, so no other end can use it.
 
-    :param introduction: what else the inviting end needs to know, at most 2 KiB
+    :param introduction: what else the inviting end needs to know, at most 3.5 KiB
     """
     return _APPLICATION.pack(*card[:4], _proof(secret, card, introduction)) + introduction
 

@@ -48,6 +48,7 @@ class _Statement(msgspec.Struct, array_like=True):
     description: bytes
     groups: dict[bytes, bool]
     membership: bytes
+    roots: bytes = b""
 
 
 _STATEMENT: Final = Codec("link.voucher", _Statement)
@@ -66,8 +67,8 @@ def _box(keys: Mapping[str, bytes], voters_pub: bytes, mirror: Address) -> bytes
 class Voucher:
     """A checked voucher. `raw` is the record."""
 
-    #: the fingerprint of the mesh that signed it
-    fingerprint: str
+    #: the mesh that signed it
+    mesh: Trust
     issuer: IssuerCertificate
     address: Address
     producer: Identity
@@ -82,6 +83,11 @@ class Voucher:
     raw: bytes
     #: the producer's result of `sign_membership`
     membership: bytes
+
+    @property
+    def fingerprint(self) -> str:
+        """That of the mesh that signed it."""
+        return self.mesh.fingerprint
 
     @staticmethod
     def write(
@@ -126,6 +132,7 @@ class Voucher:
                 description,
                 dict(groups or {}),
                 membership,
+                issuer.roots.if_rotated,
             )
         )
         return body + issuer.sign(DOMAIN, body) + _box(keys, voters_pub, mirror)
@@ -147,10 +154,9 @@ class Voucher:
         if address.placeholders:
             raise FrameRejected("format", "a voucher for a route with placeholders")
         issuer = IssuerCertificate.parse(signed_data.certificate)
-        issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
         verify(issuer.identity_pub, DOMAIN, body, raw[len(body) : -BOX_BYTES])
         return cls(
-            Trust(issuer.cluster, issuer.root_pub, signed_data.grant_root).fingerprint,
+            Trust.of_signer(issuer, signed_data.grant_root, signed_data.roots),
             issuer,
             address,
             Identity.parse(signed_data.producer),

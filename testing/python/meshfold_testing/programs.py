@@ -83,7 +83,7 @@ class BrokerProgram(Program):
     def __init__(self, machine: Machine, timeline: Timeline, accounts: BrokerAccounts | None) -> None:
         super().__init__(machine, timeline)
         self.store = BrokerStore()
-        self._accounts = accounts
+        self.accounts = accounts
 
     @staticmethod
     def url_of(machine: Machine) -> str:
@@ -92,7 +92,7 @@ class BrokerProgram(Program):
 
     async def _main(self) -> None:
         loop = asyncio.get_running_loop()
-        broker = Broker(self._accounts, self.store)
+        broker = Broker(self.accounts, self.store)
         self.has_started = True
         serving = asyncio.current_task()
         assert serving is not None

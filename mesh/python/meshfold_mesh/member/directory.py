@@ -103,6 +103,8 @@ class Directory:
         self._clock = clock
         self._identities: dict[bytes, Identity] = {}
         self._pinned: set[bytes] = set()
+        #: the identities from before the root keys were replaced. Only their names are still used
+        self._outdated: set[bytes] = set()
         self._revoked = frozenset[bytes]()
         #: the members in the control log; None unless this node is a voter
         self.recorded: MemberRecords | None = None
@@ -130,10 +132,25 @@ class Directory:
         """
         identity = Identity.parse(raw)
         self._pinned.add(identity.tag)
-        known = self._identities.get(identity.tag)
+        known = self.lookup(identity.tag)
         if known is None or (known.not_before_ms < identity.not_before_ms and known.tag not in self._wraps):
-            self._identities[identity.tag] = identity
+            self._add(identity)
         return self._identities[identity.tag]
+
+    def _add(self, identity: Identity) -> Identity:
+        if (wrap := self._wraps.get(identity.tag)) is not None:
+            identity = replace(identity, wrap_pub=wrap.wrap_pub, channel_pub=wrap.channel_pub)
+        self._identities[identity.tag] = identity
+        self._outdated.discard(identity.tag)
+        return identity
+
+    def replace_root(self, trust: Trust) -> None:
+        """Trust new root keys, and none of the identities so far."""
+        self.trust = trust
+        self._pinned.clear()
+        self._outdated = set(self._identities)
+        for tag in self.tags():
+            self.forget(tag)
 
     def add_certificates(self, raws: Iterable[bytes]) -> None:
         """Trust additional issuers. Invalid and revoked certificates are ignored."""
@@ -168,7 +185,7 @@ class Directory:
             issuer, has expired, or has the tag of another key; with reason `limit` if the table is full
         """
         identity = Identity.parse(raw)
-        known = self._identities.get(identity.tag)
+        known = self.lookup(identity.tag)
         if known is not None and known.raw == raw:
             return known
         now_ms = self._clock.now_ms()
@@ -189,11 +206,7 @@ class Directory:
             return known
         if known is None and len(self._identities) >= MEMBERS_MAX:
             raise FrameRejected("limit", f"a mesh can have at most {MEMBERS_MAX} members")
-        wrap = self._wraps.get(identity.tag)
-        if wrap is not None:
-            identity = replace(identity, wrap_pub=wrap.wrap_pub, channel_pub=wrap.channel_pub)
-        self._identities[identity.tag] = identity
-        return identity
+        return self._add(identity)
 
     def _stand_in(self, ended: Identity) -> Identity | None:
         """Return the identity that replaces an expired one: a pinned one, or the one in the control log."""
@@ -221,7 +234,7 @@ class Directory:
 
     def lookup(self, tag: bytes) -> Identity | None:
         """Return the identity with this tag, if it is known."""
-        return self._identities.get(tag)
+        return None if tag in self._outdated else self._identities.get(tag)
 
     def record_foreign(self, producer: Identity, site: str) -> None:
         """Remember the name of a producer of another site. It does not become a member."""
@@ -240,7 +253,9 @@ class Directory:
         named = [
             identity
             for identity in self._identities.values()
-            if identity.name == name and identity.node_pub not in revoked
+            if identity.name == name
+            and identity.node_pub not in revoked
+            and identity.tag not in self._outdated
         ]
         return max(named, key=lambda identity: identity.not_before_ms, default=None)
 

@@ -1,4 +1,4 @@
-"""Tracks the voters as one node knows them. The number of its voter list never decreases.
+"""Tracks the voters as one node knows them. Under one root, its list number never decreases.
 
 It also tracks the validity period of each issuer (`meshfold_security.issuer_validity`). Only confirmations of
 the current list count, and they extend only the issuers that this list names.
@@ -16,7 +16,7 @@ from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold_mesh.member.enrolment.voter_state import PROPOSALS_MAX, VoterState, saved_files
-from meshfold_security import IssuerCertificate, NodeKeys
+from meshfold_security import IssuerCertificate, NodeKeys, Trust
 from meshfold_security.identity import SKEW_MS
 from meshfold_security.issuer_validity import (
     ISSUER_VALIDITY_MS,
@@ -49,6 +49,8 @@ class KnownVoters:
         #: the voters and learners by tag; they keep the control log
         self.replicas = dict(self.by_tag)
         self._listeners: list[Callable[[], None]] = []
+        #: called when the root keys were replaced, before the other listeners
+        self.on_new_root: list[Callable[[], None]] = []
         #: the newest confirmation of each voter, by its public key
         self._confirmations: dict[bytes, Confirmation] = {}
         #: when the voters' issuers expire, as Unix time in milliseconds
@@ -73,6 +75,11 @@ class KnownVoters:
     def number(self) -> int:
         """The number of the voter list; 0 for the founders."""
         return 0 if self.current is None else self.current.number
+
+    @property
+    def trust(self) -> Trust:
+        """The root keys and the issuers."""
+        return self._directory.trust
 
     def replica_records(self) -> tuple[bytes, ...]:
         """The identity records of the voters and learners."""
@@ -102,6 +109,7 @@ class KnownVoters:
             tuple(proposal.encode() for proposal in self.proposals),
             tuple(sorted(self._directory.trust.certificates)),
             tuple(sorted(confirmation.raw for confirmation in self._confirmations.values())),
+            self._directory.trust.roots,
         )
 
     def load(self, context: Context) -> None:
@@ -123,17 +131,21 @@ class KnownVoters:
         """Merge whatever is newer from an untrusted state.
 
         :raises FrameRejected: if a newer list or confirmation is malformed or fails verification; nothing is
-            changed then
+            changed then, except for valid new root keys
         """
-        before = self.state()
-        if state == before:
+        if state == self.state():
             return
+        trust = self._directory.trust.with_roots(state.roots)
+        if trust.identity_root != self._directory.trust.identity_root:
+            self._follow_rotation(trust, state.current)
+        before = self.state()
         current = self._newest(state.current) if state.current not in (b"", before.current) else self.current
         fresh = [VoterList.parse(raw) for raw in state.proposals if raw not in before.proposals]
         for proposal in fresh:
             proposal.verify(self._directory.trust)
         self._confirmations = self._newest_confirmations(current, state.confirmations)
         self.current = current
+        self._directory.trust = self._directory.trust.with_roots(state.roots)
         proposals = {
             proposal.head(): proposal
             for proposal in (*fresh, *self.proposals)
@@ -150,14 +162,23 @@ class KnownVoters:
         if self.state() != before:
             self._changed()
 
+    def _follow_rotation(self, trust: Trust, raw: bytes) -> None:
+        """Discard all that the earlier root keys have signed, whatever its number."""
+        current = _in_force(VoterList.parse(raw), trust)
+        self._directory.replace_root(trust)
+        self._directory.add_certificates(voter.certificate.raw for voter in current.voters)
+        self.current = current
+        self.proposals = ()
+        self._confirmations = {}
+        for listener in self.on_new_root:
+            listener()
+        self._changed()
+
     def _newest(self, raw: bytes) -> VoterList:
         parsed = VoterList.parse(raw)
         if self.current is not None and parsed.number <= self.current.number:
             return self.current
-        parsed.verify(self._directory.trust)
-        if not parsed.has_majority:
-            raise FrameRejected("sig", "no majority of the previous voters signed the voter list")
-        return parsed
+        return _in_force(parsed, self._directory.trust)
 
     def _newest_confirmations(
         self, current: VoterList | None, raws: Iterable[bytes]
@@ -220,3 +241,10 @@ class KnownVoters:
         self._set_validity()
         for listener in self._listeners:
             listener()
+
+
+def _in_force(voters: VoterList, trust: Trust) -> VoterList:
+    voters.verify(trust)
+    if not voters.has_majority:
+        raise FrameRejected("sig", "no majority of the previous voters signed the voter list")
+    return voters

@@ -109,6 +109,11 @@ class PolicySync:
         #: increases whenever the node may have missed messages from the voters
         self.outages = 0
         connection.transport.on_event(lambda event: self._on_connection_change())
+        trust.known_voters.on_new_root += (
+            sealing.keyring.erase,
+            self.saved_keys.erase,
+            self.refresh_needed.set,
+        )
 
     def on_policy(self, listener: Callable[[PolicyRecord], None]) -> None:
         """Call `listener` with each newer policy, after it was applied here."""
@@ -147,8 +152,7 @@ class PolicySync:
         if wrap is not None and wrap.wrap_pub == keys.wrap_pub:
             self._announce_wrap(wrap.raw)
         self.saved_keys.load_updates()
-        saved = state.policy()
-        if saved is not None:
+        if saved := state.policy():
             try:
                 self._trust.policy.restore(saved, me.clock.mono_ms())
             except FrameRejected as error:

@@ -52,7 +52,7 @@ class MeshTrust:
         directory.pin(me.identity.raw)
         self.book = GrantStore(
             cluster,
-            frozenset({enrolment.trust.grant_root}),
+            frozenset({directory.trust.grant_root}),
             clock=me.clock.physical,
             directory=directory.lookup,
             decided=diagnostics.refusals.on_decision,
@@ -71,6 +71,7 @@ class MeshTrust:
             cluster, lambda: self.known_voters.by_tag, me.store.restart_state.save_policy
         )
         self.secrecy = SecrecyPolicy(me.name, self.policy, self.known_voters)
+        self.known_voters.on_new_root.append(self._follow_new_root)
         me.budgets.follow(lambda: self.policy.record.budgets)
         for grant in enrolment.grants:
             try:
@@ -78,6 +79,11 @@ class MeshTrust:
             except FrameRejected as error:
                 short = grant.hash.hex()[:12]
                 diagnostics.problems.report(f"grant {short}", f"grant {short} is not valid: {error}")
+
+    def _follow_new_root(self) -> None:
+        self.directory.pin(self._me.identity.raw)
+        self.book.replace_root(self.directory.trust.grant_root)
+        self.policy.forget()
 
     @property
     def policy_epoch(self) -> int:

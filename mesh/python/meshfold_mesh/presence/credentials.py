@@ -325,7 +325,7 @@ class Credentials:
         return changed
 
     def _drop_expired(self, *, confirmed: Collection[bytes]) -> None:
-        """Stop using and presenting expired grants. The next save removes their files.
+        """Stop presenting grants that have expired, or are from a former root. The next save removes them.
 
         :param confirmed: the records of the grants that a voter still accepts. They are retained, because
             this node's clock may be ahead
@@ -335,7 +335,8 @@ class Credentials:
         expired = [
             grant.hash
             for grant in me.grants.values()
-            if grant.not_after_ms < now_ms and grant.raw not in confirmed
+            if (grant.not_after_ms < now_ms and grant.raw not in confirmed)
+            or grant.links[0].issuer_pub not in self._trust.book.roots
         ]
         self._drop(expired)
 

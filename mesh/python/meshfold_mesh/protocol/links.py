@@ -26,6 +26,7 @@ __all__ = (
     "LINK_ADMIT",
     "LINK_INVITE",
     "LINK_JOIN",
+    "LINK_NEXT_KEY",
     "LINK_PLAN",
     "LINK_REMOVE",
     "LINK_REVOCATIONS",
@@ -48,13 +49,16 @@ __all__ = (
     "PlannedLink",
     "RemoveSite",
     "ReportRevocations",
+    "ReportSiteKeys",
     "SignedRevocations",
     "SiteChunk",
+    "SiteKeys",
     "SiteList",
     "SiteQuery",
     "SiteRow",
     "SiteWrite",
     "SiteWritten",
+    "UseNextKey",
     "WithdrawTokens",
     "WithdrawnTokens",
 )
@@ -155,6 +159,8 @@ class LinkedSite(Record, frozen=True, kw_only=True, omit_defaults=True):
     removed_at: int = 0
     #: when that was, in ms by the clock of the leader
     removed_ms: int = 0
+    #: after this mesh has replaced its root keys: the enrol key for its end, once that site has confirmed it
+    next_key_id: int = 0
 
 
 class PlannedLink(Record, frozen=True):
@@ -209,9 +215,33 @@ class SiteQuery(Record, frozen=True):
 
 
 class SignedRevocations(Record, frozen=True):
-    """A record of `meshfold_security.revocations` or `site_voters`; empty if nothing is revoked."""
+    """A record of `meshfold_security.revocations`; empty if nothing is revoked."""
 
     statement: bytes
+
+
+class SiteKeys(Record, frozen=True):
+    """What a mesh tells another site of its keys."""
+
+    #: its `RootChain`
+    roots: bytes
+    #: a record of `meshfold_security.site_voters`; empty if its voters have never changed
+    voters: bytes
+    #: the card that its end uses after this message, and the endorsement, if its root keys were replaced
+    next_card: tuple[Card, bytes] | None = None
+
+
+class ReportSiteKeys(ChangeRequest, frozen=True):
+    """Forwards the keys of a remote site, after all of its earlier events are stored."""
+
+    site: Name
+    keys: SiteKeys
+
+
+class UseNextKey(ChangeRequest, frozen=True):
+    """Says that a site has confirmed `SiteKeys.next_card`."""
+
+    site: Name
 
 
 class ReportRevocations(ChangeRequest, frozen=True):
@@ -299,14 +329,15 @@ LINK_REVOKED: Final = _call(
     Empty,
     access=Access(RunsLinks(), scope="That site must have signed the statement"),
 )
-#: These two carry a `SiteVoters` statement, which revokes former voters.
-LINK_VOTERS: Final = _call("link_voters", Empty, SignedRevocations, access=Access(RunsLinks()))
+#: These two revoke former voters and root keys.
+LINK_VOTERS: Final = _call("link_voters", SiteQuery, SiteKeys, access=Access(RunsLinks()))
 LINK_VOTERS_CHANGED: Final = _call(
     "link_voters_changed",
-    ReportRevocations,
+    ReportSiteKeys,
     Empty,
     access=Access(RunsLinks(), scope="That site must have signed the statement"),
 )
+LINK_NEXT_KEY: Final = _call("link_next_key", UseNextKey, Empty, access=Access(RunsLinks()))
 
 LINK_SHOW: Final = _call(
     "link_show",

@@ -6,11 +6,14 @@ which the recipient verifies.
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
+
+import msgspec
 
 from meshfold_mesh.protocol.access import Access, Administers, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_security.root_chain import CHAIN_BYTES_MAX
 
 __all__ = (
     "RAFT_CHANNEL",
@@ -85,6 +88,8 @@ class ChangeVoters(ChangeRequest, frozen=True):
     """Finishes any committed change, and then advances the proposal, if there is one, as far as possible."""
 
     proposal: bytes = b""
+    #: the first `RootChain` of a mesh that has no recovery key yet
+    roots: Annotated[bytes, msgspec.Meta(max_length=CHAIN_BYTES_MAX)] = b""
 
 
 class VoterProgress(Record, frozen=True):

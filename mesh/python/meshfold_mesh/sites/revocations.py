@@ -17,13 +17,17 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.limits import SITE_REVOCATIONS
 from meshfold_mesh.protocol.links import (
+    LINK_NEXT_KEY,
     LINK_REVOCATIONS,
     LINK_REVOKED,
     LINK_VOTERS,
     LINK_VOTERS_CHANGED,
     ReportRevocations,
+    ReportSiteKeys,
     SignedRevocations,
+    SiteKeys,
     SiteQuery,
+    UseNextKey,
 )
 from meshfold_mesh.protocol.site_names import address_of
 from meshfold_mesh.sites.channel import Channel
@@ -37,7 +41,7 @@ from meshfold_security.site_voters import SiteVoters
 __all__ = ("CrossingRevocations",)
 
 _REVOKED: Final = SiteCall("revoked", SignedRevocations, Empty)
-_VOTERS: Final = SiteCall("voters", SignedRevocations, Empty)
+_VOTERS: Final = SiteCall("voters", SiteKeys, Empty)
 #: The polling intervals in seconds: for policy changes, and for channels that have not caught up yet.
 LOOK_S: Final = 5.0
 WAIT_S: Final = 0.5
@@ -83,34 +87,39 @@ class CrossingRevocations:
                 link.set_problem("revocations", "" if error.retryable else str(error))
 
     async def _report_voters(self, link: SiteLink) -> None:
-        known = self._parts.trust.known_voters
+        trust = self._parts.trust
+        voter_client = self._parts.voter_client
         reported = None
         while True:
-            state = known.number, link.end.conversations
+            number = trust.known_voters.number
+            mesh = trust.directory.trust
+            state = number, mesh.roots, link.end.conversations
             # Meanwhile the exporters append what they have collected with the vouchers of earlier voters.
             await asyncio.sleep(LOOK_S)
-            if state == reported or not known.number or not link.end.present:
+            if state == reported or not (number or mesh.roots) or not link.end.present:
                 continue
             try:
-                signed = await self._parts.voter_client.ask(LINK_VOTERS, NOTHING)
-                if signed.statement:
-                    if SiteVoters.check(signed.statement, link.settings.ours).voters.number != state[0]:
-                        continue
+                keys = await voter_client.ask(LINK_VOTERS, SiteQuery(link.name))
+                if keys.voters and SiteVoters.check(keys.voters, mesh).voters.number != number:
+                    continue
+                if keys.voters and keys.next_card is None:
                     await _wait_until_sent(link)
-                    await link.exchange.ask(_VOTERS, signed, TELL_S)
+                if keys.voters or keys.roots:
+                    await link.exchange.ask(_VOTERS, keys, TELL_S)
+                if keys.next_card is not None:
+                    await voter_client.ask(LINK_NEXT_KEY, UseNextKey(link.name))
                 reported = state
                 link.set_problem("voters")
             except MeshfoldError as error:
                 link.set_problem("voters", "" if error.retryable else str(error))
 
-    async def _take_voters(self, link: SiteLink, signed: SignedRevocations, left_s: float) -> Empty:
+    async def _take_voters(self, link: SiteLink, keys: SiteKeys, left_s: float) -> Empty:
         self._reports.charge(link.party)
-        await _wait_until_stored(
-            channel for name, channel in link.journal.incoming.items() if not link.refusal(name)
-        )
-        await self._parts.voter_client.ask(
-            LINK_VOTERS_CHANGED, ReportRevocations(link.name, signed.statement)
-        )
+        if keys.voters:
+            await _wait_until_stored(
+                channel for name, channel in link.journal.incoming.items() if not link.refusal(name)
+            )
+        await self._parts.voter_client.ask(LINK_VOTERS_CHANGED, ReportSiteKeys(link.name, keys))
         return NOTHING
 
     async def _wait_for_earlier_events(self, link: SiteLink, routes: set[str]) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections.abc import Generator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -45,10 +46,18 @@ from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, POLICY_KEY, VOTERS
 from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS
 from meshfold_mesh.voter.raft.transport import raft_id
 from meshfold_mesh.voter.store.store_catalog import heads_after_rebuild
-from meshfold_security import Epochs, KeyRotation, KeyStore, KeyTree, PolicyRecord, voters_hash
+from meshfold_security import Authority, Epochs, KeyRotation, KeyStore, KeyTree, PolicyRecord, voters_hash
 from meshfold_security.voter_list import Voter, VoterList
 
-__all__ = ("MAY_BE_LOST", "RebuildResult", "rebuild")
+__all__ = (
+    "MAY_BE_LOST",
+    "RebuildResult",
+    "StoppedVoter",
+    "next_policy",
+    "rebuild",
+    "rewrite",
+    "stopped_voter",
+)
 
 #: How far the counters skip ahead. Indexes and list numbers also follow the clock, so they never repeat.
 INDEXES_SKIPPED: Final = 1 << 32
@@ -91,37 +100,63 @@ def rebuild(
     :raises StoreDamaged: if its log is damaged
     :raises OSError: if the disk cannot be written; call this again
     """
+    now_ms = time.time_ns() // 1_000_000
+    with stopped_voter(context, name, newer_policy, now_ms) as voter:
+        own = voter.enrolment
+        root = voter.authority.root(lock)
+        lost = [other for other in voter.known.replicas.values() if other.tag != own.identity.tag]
+        rebuilt = RebuildResult(name, voter.state.applied, tuple(other.name for other in lost))
+        if dry_run:
+            return rebuilt
+        folder = group_folder(context.state_dir, own.identity)
+        voters = voter.next_list(root, Voter(own.identity, voter.authority.issuer.certificate), now_ms)
+        tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
+        record = next_policy(voter.policies, own, tree, {other.node_pub for other in lost}, now_ms)
+        key_id = tree.store.generate_enrol_key()
+        rewrite(
+            voter.state, record, voters, key_id, {ROTATION_KEY: with_generation(voter.state.values, key_id)}
+        )
+        # The original of a backup may have started again. Inserting an incarnation keeps this copy from being
+        # treated as its clone.
+        own.store.restart_state.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
+        voter.authority.save_recovery_login(lock)
+        write_group(folder / "raft", raft_id(own.identity.tag), voter.state, voter.term + 1)
+        voter.known.take(VoterState(voters.encode()))
+        write_private(own.store.restart_state.folder / VOTER_LIST_FILE, voter.known.state().encode())
+    return rebuilt
+
+
+@dataclass(frozen=True, slots=True)
+class StoppedVoter:
+    """What the folder of a voter has."""
+
+    authority: AuthorityFolder
+    enrolment: Enrolment
+    known: KnownVoters
+    state: KeyValueStore
+    term: int
+    policies: list[PolicyRecord]
+
+    def next_list(self, root: Authority, voter: Voter, now_ms: int) -> VoterList:
+        """Return a list with one voter, which replaces every earlier one."""
+        return VoterList.propose(
+            root, max(self.known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms
+        )
+
+
+@contextlib.contextmanager
+def stopped_voter(context: Context, name: str, newer_policy: bytes, now_ms: int) -> Generator[StoppedVoter]:
+    """Read the folder of a voter, which cannot start during the block. It raises the errors of `rebuild`."""
     if context.authority_dir is None:
         raise _no_voter(name)
     authority = AuthorityFolder.open(context.authority_dir)
-    now_ms = time.time_ns() // 1_000_000
-    root = authority.root(lock)
     own = _enrolment(context, name, now_ms)
     known = KnownVoters(Directory(own.trust, HybridClock(SystemClock())), own.voters)
     known.load(context)
-    identity = own.identity
-    folder = group_folder(context.state_dir, own.identity)
     with contextlib.closing(own.store.restart_state) as files:
         files.acquire()
         state, term = _read(context.state_dir, own, known)
-        lost = [voter for voter in known.replicas.values() if voter.tag != identity.tag]
-        rebuilt = RebuildResult(name, state.applied, tuple(voter.name for voter in lost))
-        seen = _policies(state, own, newer_policy)
-        if dry_run:
-            return rebuilt
-        voter = Voter(identity, authority.issuer.certificate)
-        voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
-        tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
-        record = _policy(seen, own, tree, {voter.node_pub for voter in lost}, now_ms)
-        _rewrite(state, record, voters, tree.store.generate_enrol_key())
-        # The original of a backup may have started again. Inserting an incarnation keeps this copy from being
-        # treated as its clone.
-        files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
-        authority.save_recovery_login(lock)
-        write_group(folder / "raft", raft_id(identity.tag), state, term + 1)
-        known.take(VoterState(voters.encode()))
-        write_private(files.folder / VOTER_LIST_FILE, known.state().encode())
-    return rebuilt
+        yield StoppedVoter(authority, own, known, state, term, _policies(state, own, newer_policy))
 
 
 def _no_voter(name: str) -> ConfigError:
@@ -162,10 +197,10 @@ def _policies(state: KeyValueStore, own: Enrolment, newer: bytes) -> list[Policy
     )
 
 
-def _policy(
+def next_policy(
     seen: list[PolicyRecord], own: Enrolment, tree: KeyTree, lost: set[bytes], now_ms: int
 ) -> PolicyRecord:
-    """The next policy."""
+    """Return the policy of a single voter, with new keys, which also revokes `lost`."""
     old = max(seen, key=lambda earlier: earlier.rank)
     epoch = old.policy_epoch + POLICIES_SKIPPED
     new = replace(
@@ -205,18 +240,27 @@ def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> 
     return epochs.with_rotations(rotations, now_ms)
 
 
-def _rewrite(state: KeyValueStore, record: PolicyRecord, voters: VoterList, enrol_key_id: int) -> None:
+def rewrite(
+    state: KeyValueStore,
+    record: PolicyRecord,
+    voters: VoterList,
+    enrol_key_id: int,
+    changes: Mapping[str, bytes | None],
+) -> None:
     """Rewrite the state.
 
     The voter then finishes the rebuild like any other change of voters, and lists its keys again.
+
+    :param changes: further values by key. None deletes one
     """
     values = {key: saved.value[:8] for key, saved in state.snapshot(INVITES).items()}
     values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}
     values |= heads_after_rebuild(state, voters.issued_ms)
     values[CURRENT_KEY] = b"%d" % enrol_key_id
-    values[ROTATION_KEY] = with_generation(state.values, enrol_key_id)
-    commands = [Command(Op.PUT, key, value) for key, value in values.items()]
-    commands += [Command(Op.DELETE, key) for key in state.snapshot(KEYS)]
+    commands = [
+        Command(Op.DELETE, key) if value is None else Command(Op.PUT, key, value)
+        for key, value in {**values, **changes, **dict.fromkeys(state.snapshot(KEYS))}.items()
+    ]
     # Each earlier rebuild may have skipped ahead of the clock.
     # The policy tells how many there were, even if this log is older.
     by_clock = (voters.issued_ms << 6) + record.policy_epoch // POLICIES_SKIPPED * INDEXES_SKIPPED

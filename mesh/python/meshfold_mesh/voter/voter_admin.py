@@ -41,6 +41,7 @@ from meshfold_mesh.protocol.voters import (
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_security import Authority, Identity, IssuerCertificate, PolicyTracker
+from meshfold_security.root_chain import RootChain
 from meshfold_security.voter_list import VOTERS_MAX, Voter, VoterList
 
 __all__ = ("VoterAdmin", "list_voters", "recorded_member")
@@ -159,6 +160,21 @@ class VoterAdmin:
         await self.add(new)
         await self.remove(old)
         await self._drive(partial(self._retire, old))
+
+    async def set_recovery_key(self, recovery_hash: bytes) -> None:
+        """Commit the mesh to a recovery key, unless it has another one."""
+
+        async def commit() -> None:
+            if not self._directory.trust.roots:
+                await self._query(ChangeVoters(roots=bytes(RootChain.begin(self._root, recovery_hash))))
+
+        await self._drive(commit)
+        if self._directory.trust.chain.recovery_hash != recovery_hash:
+            raise ConfigError(
+                "the mesh already has another recovery key",
+                fix="only `meshfold voter rotate-root` replaces it",
+                item="recovery key",
+            )
 
     async def _retire(self, name: str) -> None:
         await self._voter_client.ask(MEMBER_RETIRE, RetireMember(name))

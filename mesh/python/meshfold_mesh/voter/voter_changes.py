@@ -105,6 +105,10 @@ class VoterChanges:
         await self.finish()
         await self._control.policy_store.lead()
         waiting = ""
+        if request.roots:
+            self._known.take(VoterState(roots=request.roots))
+            await self._voter_list.save()
+            await self._voter_list.publish()
         if request.proposal:
             async with self._changing:
                 waiting = await self._decide(VoterList.parse(request.proposal))

@@ -297,6 +297,7 @@ class VoterServices:
         leader.serve(links.LINK_REVOKED, sites.revoked)
         leader.serve(links.LINK_VOTERS, sites.voters)
         leader.serve(links.LINK_VOTERS_CHANGED, sites.voters_changed)
+        leader.serve(links.LINK_NEXT_KEY, sites.use_next_key)
         self._links = LinkHandlers(clock, audit, self.control)
         leader.serve(links.LINK_INVITE, self._links.invite)
         leader.serve(links.LINK_WITHDRAW, self._links.withdraw)

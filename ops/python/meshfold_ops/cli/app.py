@@ -35,6 +35,7 @@ from meshfold_ops.cli import (
     query,
     queues,
     recover,
+    root_key,
     routes,
     rules,
     service,
@@ -80,7 +81,18 @@ for group, commands in (
     (rules_app, (rules.plan, rules.apply, rules.export)),
     (members.node_app, (nodes.ls, nodes.approve, nodes.retire, nodes.rm, nodes.decide)),
     (members.node_app, (service.install, api.api, query.query, audit.audit)),
-    (voter_commands.app, (backup.backup, backup.restore, recover.recover)),
+    (
+        voter_commands.app,
+        (
+            backup.backup,
+            backup.restore,
+            recover.recover,
+            root_key.recovery_hash,
+            root_key.set_recovery_key,
+            root_key.rotate_root,
+            root_key.created,
+        ),
+    ),
     (routes.app, (top.top,)),
     (control.app, (leader.leader,)),
 ):

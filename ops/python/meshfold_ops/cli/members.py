@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.member.enrolment.init_mesh import NewMesh
     from meshfold_mesh.member.enrolment.invites import Invites
     from meshfold_mesh.node import Node
+    from meshfold_security.root_chain import RecoveryKey
 
 __all__ = ("init", "node_app")
 
@@ -76,6 +77,27 @@ def root_lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool)
     return RootLock(passphrase=str(typed).encode())
 
 
+def recovery_key(path: Path, *, new: bool) -> RecoveryKey:
+    """Read a recovery key. With `new`, a missing file is created."""
+    from meshfold_security.root_chain import RecoveryKey
+
+    secret = root_lock(None, path, new=new).key
+    assert secret is not None
+    return RecoveryKey(secret)
+
+
+def recovery_path(chosen: Path | None, folder: Path) -> Path:
+    """Return the file for the recovery key of a state directory. In there, it would be in every backup."""
+    path = chosen or Path(f"{os.path.abspath(folder)}-recovery.key")
+    if path.resolve().is_relative_to(folder.resolve()):
+        raise ConfigError(
+            f"{path} would be stolen together with the voter in {folder}",
+            fix="choose a path outside of that folder",
+            item=str(path),
+        )
+    return path
+
+
 PassphraseFile = Annotated[
     Path | None, typer.Option("--passphrase-file", help="file with the passphrase of the root key")
 ]
@@ -116,6 +138,14 @@ def init(
     ] = "nats://127.0.0.1:4222",
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
+    recovery_file: Annotated[
+        Path | None,
+        typer.Option(
+            "--recovery-key-file",
+            help="file of the key that can replace the root key; it is created if it is missing; default:"
+            " DIR-recovery.key, beside the state directory",
+        ),
+    ] = None,
     server_config: Annotated[
         Path | None,
         typer.Option("--server-config", help="write the NATS server configuration to this file instead"),
@@ -137,7 +167,8 @@ def init(
 ) -> None:
     """Create a mesh.
 
-    This generates an encrypted root key, an issuer, the voters, and a configuration for nats-server.
+    This generates an encrypted root key, a recovery key, an issuer, the voters, and a configuration for
+    nats-server. Move the recovery key off this machine: only it can replace a stolen root key.
 
     The first voter runs from the given directory. Each additional voter gets a subdirectory, which you move
     to its machine.
@@ -155,6 +186,7 @@ def init(
             item="--sync-interval",
         )
     lock = root_lock(passphrase_file, key_file, new=True)
+    recovery = recovery_path(recovery_file, folder)
     created = init_mesh(
         folder,
         lock,
@@ -164,12 +196,15 @@ def init(
         server_config=server_config,
         if_missing=if_missing,
         is_open=is_open,
+        recovery_hash=lambda: recovery_key(recovery, new=True).hash,
         sync_interval=sync_interval or "always",
         grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
     with as_config_error("write the configuration of the servers"):
         cluster_config = write_cluster_config(created, sync_interval)
     _show_new_mesh(created, cluster_config, server_config, is_open=is_open, as_json=as_json)
+    if recovery.exists() and not as_json:
+        say(f"move the recovery key {recovery} off this machine: only it can replace a stolen root key")
 
 
 def _show_new_mesh(

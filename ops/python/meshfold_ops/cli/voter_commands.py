@@ -20,9 +20,10 @@ if TYPE_CHECKING:
     from meshfold_mesh.member.enrolment import RootLock
     from meshfold_mesh.node import Node
     from meshfold_mesh.voter.voter_admin import VoterAdmin
+    from meshfold_security import Authority
 from meshfold_mesh.base.files import read_named
 
-__all__ = ("PolicyFile", "app", "read_policy")
+__all__ = ("PolicyFile", "app", "read_policy", "unlocked_root")
 
 app = typer.Typer(no_args_is_help=True, help="Manage the voters, which replicate the control log.")
 
@@ -39,6 +40,19 @@ def _lock(folder: Path, passphrase_file: Path | None, key_file: Path | None) -> 
     if passphrase_file is None and key_file is None and (folder / "root.key").exists():
         key_file = folder / "root.key"
     return root_lock(passphrase_file, key_file, new=False)
+
+
+def unlocked_root(
+    call: Invocation, passphrase_file: Path | None, key_file: Path | None
+) -> tuple[Context, Authority]:
+    """Return the context of a voter on this machine, and its decrypted root key."""
+    from meshfold_mesh.member.enrolment import AuthorityFolder
+    from meshfold_ops.cli.issuer_context import issuing_context
+
+    chosen = issuing_context(call.context)
+    assert chosen.authority_dir is not None
+    lock = _lock(chosen.state_dir, passphrase_file, key_file)
+    return chosen, AuthorityFolder.open(chosen.authority_dir).root(lock)
 
 
 def _lines(listing: VoterListing) -> list[str]:
@@ -65,13 +79,8 @@ def _change(
     *,
     removes: bool = False,
 ) -> None:
-    from meshfold_mesh.member.enrolment import AuthorityFolder
-    from meshfold_ops.cli.issuer_context import issuing_context
-
     wait_s = parse_duration(wait, "--wait")
-    chosen = issuing_context(call.context)
-    assert chosen.authority_dir is not None
-    root = AuthorityFolder.open(chosen.authority_dir).root(_lock(chosen.state_dir, passphrase_file, key_file))
+    chosen, root = unlocked_root(call, passphrase_file, key_file)
 
     async def operation(node: Node) -> VoterListing:
         await change(node.admin.voters(root, wait_s=wait_s, progress=say))

@@ -43,7 +43,7 @@ class Accounts:
 
     def _read(self, jwt: str) -> Claims:
         claims = read_claims(jwt, "account")
-        if not self._operator.trusts(claims.issuer):
+        if not self._operator.trusts(claims.issuer, self._operator):
             raise ValueError("account validation failed")
         return claims
 
@@ -54,7 +54,7 @@ class Accounts:
         """
         login = read_claims(jwt, "user")
         account = self._by_key.get(login.nats.issuer_account or login.issuer)
-        if account is None or not account.claims.trusts(login.issuer):
+        if account is None or not account.claims.trusts(login.issuer, self._operator):
             raise ValueError("no account has signed the login")
         if 0 < login.expires_s < int(time.time()):
             raise ValueError("the login has expired")

@@ -54,6 +54,7 @@ class _Details(msgspec.Struct, frozen=True):
     revocations: dict[str, int] = {}
     issuer_account: str = ""
     bearer_token: bool = False
+    strict_signing_key_usage: bool = False
     pub: SubjectRule = SubjectRule()
     sub: SubjectRule = SubjectRule()
     resp: Responses | None = None
@@ -69,9 +70,10 @@ class Claims(msgspec.Struct, frozen=True):
     #: 0 is never
     expires_s: int = msgspec.field(default=0, name="exp")
 
-    def trusts(self, signer: str) -> bool:
+    def trusts(self, signer: str, operator: Claims) -> bool:
         """Whether a key may sign for this operator or account."""
-        return signer == self.key or signer in self.nats.signing_keys or self._scope(signer) is not None
+        is_own = signer == self.key and not operator.nats.strict_signing_key_usage
+        return is_own or signer in self.nats.signing_keys or self._scope(signer) is not None
 
     def _scope(self, signer: str) -> _Template | None:
         scoped = (key for key in self.nats.signing_keys if isinstance(key, _ScopedKey))

@@ -6,7 +6,7 @@ root.sealed      identity root, grant root, broker operator and account keys,
 broker.json      operator and account JWTs; public
 backup.pub       the key for which backups are encrypted, signed by the root
 revoked.json     logins that the broker rejects
-issuer/          keys of the online issuer, its certificate and delegation
+issuer/          keys of the online issuer, its certificate and delegation, and the root chain
 access           `open` if every node may read everything and lead every election, else `closed`
 invites/         one file for each join token
 grace            the grace period of a new mesh in ms, if it is not the default
@@ -49,13 +49,14 @@ from meshfold_mesh.transport.broker import (
     mint_account,
     mint_user,
 )
-from meshfold_mesh.transport.broker.jwt import SYSTEM, key_text, public_key
+from meshfold_mesh.transport.broker.jwt import SYSTEM, key_text, mint_operator, public_key
 from meshfold_mesh.transport.login import jwt_issuer
 from meshfold_security import Authority, Issuer, seal_secret, unseal_secret
 from meshfold_security.backup import backup_key_record
 from meshfold_security.issuer_validity import ISSUER_VALIDITY_MS
 from meshfold_security.keys import destroy, load_secret, save_secret
 from meshfold_security.policy_record import GRACE_MS
+from meshfold_security.root_chain import RootChain
 
 __all__ = ("AuthorityFolder", "RootLock")
 
@@ -73,7 +74,7 @@ BROKER_KEYS: Final = "broker.key"
 RECOVERY_LOGIN: Final = "recovery.key"
 BACKUP_KEY: Final = "backup.pub"
 #: The fields of `BrokerAccounts` that `broker.json` has in hex.
-_HEX_FIELDS: Final = ("account_pub", "system_pub")
+_HEX_FIELDS: Final = ("account_pub", "system_pub", "rebuild_pub", "narrow_pubs")
 #: A Unix time in seconds that is later than any login, so that all logins of a retired node are rejected.
 FOR_GOOD_S: Final = 2**40
 #: The number of retired nodes that the broker still rejects after their last expiring login has expired.
@@ -81,7 +82,7 @@ FOR_GOOD_S: Final = 2**40
 RETIRED_KEPT: Final = 1024
 #: The files that a new voter receives: its own keys, and copies of shared files. The last one marks the
 #: folder as complete.
-_OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation")
+_OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation", "roots")
 _COPIED: Final = (
     "cluster",
     "access",
@@ -137,6 +138,23 @@ class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
 _REVOKED: Final = Codec("authority.revoked_logins", _Revoked, "json")
 
 
+@dataclass(frozen=True, repr=False)
+class _BrokerSecrets:
+    operator: bytes
+    account: bytes
+    operator_signing: bytes
+    #: the secret of the first `KeyGeneration`
+    first: bytes
+
+    @classmethod
+    def generate(cls) -> _BrokerSecrets:
+        return cls(*(os.urandom(32) for _ in range(4)))
+
+    @property
+    def system(self) -> bytes:
+        return derive(self.account, "system account")
+
+
 class AuthorityFolder:
     """A mesh's authority. Anyone who can read the folder can admit nodes; the root key stays encrypted."""
 
@@ -182,40 +200,102 @@ class AuthorityFolder:
 
     @classmethod
     def found(
-        cls, path: Path, cluster: bytes, lock: RootLock, now_ms: int, *, is_open: bool = False
+        cls,
+        path: Path,
+        cluster: bytes,
+        lock: RootLock,
+        now_ms: int,
+        *,
+        is_open: bool = False,
+        recovery_hash: bytes = b"",
     ) -> AuthorityFolder:
         """Create the authority of a new mesh.
 
         :param is_open: see `is_open`
+        :param recovery_hash: `RecoveryKey.hash`, if the mesh has a recovery key
         :raises ConfigError: if the folder holds one, or cannot be written
         """
         if (path / "root.sealed").exists():
             raise ConfigError(
                 f"{path} already holds an authority", fix="choose another folder", item=str(path)
             )
+        authority = Authority.generate(cluster)
+        secrets = _BrokerSecrets.generate()
+        # The accounts' own keys cannot be replaced, so only the root key gives access to them.
+        accounts = BrokerAccounts.mint(
+            secrets.operator,
+            secrets.account,
+            operator_signing=secrets.operator_signing,
+            system_key=secrets.system,
+        )
+        issuer = Issuer.generate(
+            authority,
+            not_before_ms=now_ms,
+            not_after_ms=now_ms + ISSUER_VALIDITY_MS,
+            roots=RootChain.begin(authority, recovery_hash) if recovery_hash else b"",
+        )
+        return cls._create(path, authority, issuer, secrets, accounts, lock, is_open=is_open)
+
+    def rotated(
+        self, path: Path, root: Authority, roots: RootChain, lock: RootLock, now_ms: int
+    ) -> AuthorityFolder:
+        """Create the authority that succeeds this one, with new root keys and new keys for the NATS server.
+
+        The accounts keep their ids, under which the servers store the streams. The first enrol key stays,
+        because stored events of other sites need it. Earlier narrow logins stay valid, because a node that is
+        offline has no other way to reach the voters.
+
+        :raises ConfigError: if the folder cannot be written
+        """
+        secrets = _BrokerSecrets.generate()
+        signers = (public_key(secrets.operator_signing),)
+        accounts = replace(
+            self.accounts,
+            operator_jwt=mint_operator(secrets.operator, signers, self.accounts.system_pub, is_strict=True),
+            rebuild_pub=public_key(secrets.system),
+            narrow_pubs=self.accounts.narrow_pubs + public_key(derive(self._operator_key, "narrow")),
+        )
+        issuer = Issuer.generate(
+            root,
+            not_before_ms=now_ms,
+            not_after_ms=now_ms + ISSUER_VALIDITY_MS,
+            enrol_key=self.issuer.enrol_key,
+            roots=roots,
+        )
+        folder = self._create(path, root, issuer, secrets, accounts, lock, is_open=self.is_open)
+        folder.load_revoked(self.dump_revoked())
+        return folder
+
+    @classmethod
+    def _create(
+        cls,
+        path: Path,
+        root: Authority,
+        issuer: Issuer,
+        secrets: _BrokerSecrets,
+        accounts: BrokerAccounts,
+        lock: RootLock,
+        *,
+        is_open: bool,
+    ) -> AuthorityFolder:
         with as_config_error("write the authority"):
             (path / "issuer").mkdir(parents=True, exist_ok=True, mode=0o700)
             (path / "invites").mkdir(exist_ok=True, mode=0o700)
         path.chmod(0o700)
-        authority = Authority.generate(cluster)
-        operator, account, operator_signing, first = (os.urandom(32) for _ in range(4))
-        # The accounts' own keys cannot be replaced, so only the root key gives access to them.
-        accounts = BrokerAccounts.mint(
-            operator, account, operator_signing=operator_signing, system_key=derive(account, "system account")
-        )
-        issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_VALIDITY_MS)
         Format.AUTHORITY_FOLDER.mark_folder(path)
-        write_private(path / "cluster", cluster)
+        write_private(path / "cluster", root.cluster)
         write_private(path / "access", b"open" if is_open else b"closed")
-        write_private(path / BACKUP_KEY, backup_key_record(authority))
+        write_private(path / BACKUP_KEY, backup_key_record(root))
         issuer.save(path / "issuer")
-        save_secret(path / "issuer" / OPERATOR_KEY, operator_signing)
-        write_private(path / "issuer" / BROKER_KEYS, _KEYS.encode(BrokerKeys((KeyGeneration.of(first),))))
+        save_secret(path / "issuer" / OPERATOR_KEY, secrets.operator_signing)
+        write_private(
+            path / "issuer" / BROKER_KEYS, _KEYS.encode(BrokerKeys((KeyGeneration.of(secrets.first),)))
+        )
         folder = cls(path, issuer, accounts)
         folder._write_accounts()
         # Written last, because its presence marks the folder as complete.
         sealed = seal_secret(
-            authority.secret() + operator + account, passphrase=lock.passphrase, key=lock.key
+            root.secret() + secrets.operator + secrets.account, passphrase=lock.passphrase, key=lock.key
         )
         write_private(path / "root.sealed", sealed)
         return folder
@@ -401,6 +481,7 @@ class AuthorityFolder:
             recorded = {bytes.fromhex(key): until_s for key, until_s in self._revoked.logins.items()}
             named = recorded | self._spared | dict.fromkeys(self.retired, FOR_GOOD_S)
             templates = scope_templates(Subjects(self.cluster))
+            earlier = self.accounts.narrow_pubs
             account_jwt = mint_account(
                 self._operator_key,
                 self.accounts.account_pub,
@@ -409,9 +490,11 @@ class AuthorityFolder:
                 scopes={
                     public_key(derive(self._operator_key, scope)): template
                     for scope, template in templates.items()
-                },
+                }
+                | {earlier[at : at + 32]: templates["narrow"] for at in range(0, len(earlier), 32)},
             )
             signing = tuple(public_key(keys.system) for keys in trusted)
+            signing += (self.accounts.rebuild_pub,) if self.accounts.rebuild_pub else ()
             system_jwt = mint_account(self._operator_key, self.accounts.system_pub, signing, name=SYSTEM)
             self.accounts = replace(self.accounts, account_jwt=account_jwt, system_jwt=system_jwt)
             _write_broker(self.path, self.accounts)

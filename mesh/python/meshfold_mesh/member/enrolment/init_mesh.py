@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -39,7 +39,7 @@ from meshfold_mesh.transport.broker.server import (
     jetstream_config,
     sync_setting,
 )
-from meshfold_security import Authority, Identity
+from meshfold_security import Authority, Identity, Trust
 from meshfold_security.voter_list import Voter, VoterList
 
 __all__ = ("NewMesh", "init_mesh")
@@ -74,6 +74,7 @@ def init_mesh(
     grace_ms: int | None = None,
     is_open: bool = False,
     sync_interval: str = SYNC_ALWAYS,
+    recovery_hash: Callable[[], bytes] = bytes,
 ) -> NewMesh:
     """Create a mesh in `folder`: its authority, the identities of its voters, and a context.
 
@@ -89,6 +90,7 @@ def init_mesh(
     :param server_config: an alternative path for that configuration, which is world-readable because it
         contains no secrets
     :param sync_interval: the server's sync interval; see `sync_setting`
+    :param recovery_hash: returns `RecoveryKey.hash`. It is called only if a mesh is created
     :param if_missing: accept an existing mesh, and complete it if its creation was interrupted
     :raises ConfigError: if the folder holds a mesh or cannot be written, a name or the sync interval is
         invalid, or the number of voters is even
@@ -114,7 +116,9 @@ def init_mesh(
     opened = (
         AuthorityFolder.open(authority)
         if there
-        else AuthorityFolder.found(authority, os.urandom(16), lock, now_ms, is_open=is_open)
+        else AuthorityFolder.found(
+            authority, os.urandom(16), lock, now_ms, is_open=is_open, recovery_hash=recovery_hash()
+        )
     )
     folder.chmod(0o700)
     context = _context(folder, opened, lock, mesh, voters, url, now_ms)
@@ -133,7 +137,7 @@ def init_mesh(
     return NewMesh(
         context,
         tuple(map(Identity.parse, context.voters)),
-        opened.issuer.trust.authority_hash.hex(),
+        Trust(opened.cluster, *opened.issuer.trust.first_roots).authority_hash.hex(),
         tuple(path for path in folders if path.exists()),
     )
 

@@ -58,6 +58,8 @@ class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     certificates: tuple[bytes, ...]
     voters: tuple[bytes, ...]
     predecessors: Predecessors | None = None
+    #: the `RootChain` when it joined. The file `voter-list` has the newest
+    roots: bytes = b""
 
     @classmethod
     def of(cls, mesh: str, url: str, site: str, trust: Trust, voters: tuple[bytes, ...]) -> MemberFile:
@@ -66,7 +68,7 @@ class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     def trust(self) -> Trust:
         """The roots that the node pins."""
-        return Trust(self.cluster, self.identity_root, self.grant_root, self.certificates)
+        return Trust(self.cluster, self.identity_root, self.grant_root, self.certificates, self.roots)
 
 
 MEMBER_FILE: Final = Codec("node.member", MemberFile, "json")

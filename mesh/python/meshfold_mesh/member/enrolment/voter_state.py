@@ -9,6 +9,7 @@ import msgspec
 
 from meshfold_core.record_codec import Codec
 from meshfold_security.issuer import CERTIFICATES_MAX
+from meshfold_security.root_chain import CHAIN_BYTES_MAX
 from meshfold_security.voter_list import VOTERS_MAX
 
 __all__ = ("PROPOSALS_MAX", "VOTER_LIST_FILE", "VoterState", "ever_changed", "saved_files")
@@ -19,7 +20,7 @@ PROPOSALS_MAX: Final = 8
 
 
 class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The current voter list, proposals for the next, issuer certificates and voter confirmations."""
+    """The current voter list, proposals for the next, certificates, confirmations and the root chain."""
 
     #: empty while the voters are the founders, and share one issuer
     current: bytes = b""
@@ -27,6 +28,8 @@ class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     certificates: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=CERTIFICATES_MAX)] = ()
     #: each voter's newest confirmation of the current list
     confirmations: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=VOTERS_MAX)] = ()
+    #: a `RootChain`
+    roots: Annotated[bytes, msgspec.Meta(max_length=CHAIN_BYTES_MAX)] = b""
 
     def encode(self) -> bytes:
         """Return the state as bytes."""

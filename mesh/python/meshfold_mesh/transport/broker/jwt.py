@@ -13,6 +13,7 @@ import base64
 import binascii
 import hashlib
 import json
+import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -85,6 +86,10 @@ class BrokerAccounts:
     #: the system account, which may update the mesh's account on a running server; empty if the mesh has none
     system_jwt: str = ""
     system_pub: bytes = b""
+    #: Since the root keys were replaced: the key with which their holder signs system logins, and the scoped
+    #: keys of earlier narrow logins, 32 bytes each. The accounts' own keys then sign nothing.
+    rebuild_pub: bytes = b""
+    narrow_pubs: bytes = b""
 
     @classmethod
     def mint(
@@ -122,6 +127,12 @@ class BrokerAccounts:
         preload = ", ".join(f"{key_text('account', public)}: {jwt}" for public, jwt in known)
         return f"{lines}resolver_preload: {{ {preload} }}\n"
 
+    def updated(self, config: str) -> str:
+        """Return a server's configuration with these JWTs instead of earlier ones."""
+        operator, *_, preload = self.config().splitlines()
+        config = re.sub(r"(?m)^operator: \S+$", operator, config)
+        return re.sub(r"(?m)^resolver_preload: \{.*\}$", preload, config)
+
 
 def account_update_subject(account_pub: bytes) -> str:
     """The subject on which a running server accepts a newer JWT of an account, from the system account."""
@@ -133,9 +144,16 @@ def public_key(key: bytes) -> bytes:
     return Ed25519PrivateKey.from_private_bytes(key).public_key().public_bytes_raw()
 
 
-def mint_operator(operator_key: bytes, signing: tuple[bytes, ...] = (), system_pub: bytes = b"") -> str:
-    """Sign the operator's JWT. Holders of the `signing` keys may sign accounts, too."""
+def mint_operator(
+    operator_key: bytes, signing: tuple[bytes, ...] = (), system_pub: bytes = b"", *, is_strict: bool = False
+) -> str:
+    """Sign the operator's JWT. Holders of the `signing` keys may sign accounts, too.
+
+    :param is_strict: whether only signing keys count, and not the own keys of the operator and the accounts
+    """
     nats: dict[str, Any] = {"type": "operator", "version": 2}
+    if is_strict:
+        nats["strict_signing_key_usage"] = True
     if signing:
         nats["signing_keys"] = [key_text("operator", public) for public in signing]
     if system_pub:

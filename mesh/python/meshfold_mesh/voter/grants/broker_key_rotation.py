@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Final
@@ -38,12 +37,13 @@ from meshfold_mesh.protocol.voters import VOTER_STATE
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.transport import NatsTransport
+from meshfold_mesh.transport.broker import BrokerAccounts
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.account_updates import update_outdated_servers
 from meshfold_mesh.voter.grants.login_revoker import LoginRevoker
 from meshfold_security import Identity
 
-__all__ = ("ROTATION_KEY", "BrokerKeyRotation", "with_generation")
+__all__ = ("ROTATION_KEY", "BrokerKeyRotation", "with_generation", "write_configurations")
 
 ROTATION_KEY: Final = "voters/broker-keys"
 #: Seconds in which running members fetch a new login.
@@ -144,7 +144,7 @@ class BrokerKeyRotation:
         secrets = (enrol_keys.issuer(key_id).enrol_key.broker_secret() for key_id in key_ids)
         generations = (self._authority.broker_keys().generations[0], *map(KeyGeneration.of, secrets))
         self._authority.use_broker_keys(BrokerKeys(generations, rotation.signing, rotation.oldest, version))
-        _write_configurations(self._me.context.state_dir, self._authority.accounts.config())
+        write_configurations(self._me.context.state_dir, self._authority.accounts)
 
     async def _lead(self, rotation: _Rotation, version: int) -> list[str]:
         """Take the next step if it is due. Return the names of the voters that it waits for."""
@@ -177,13 +177,12 @@ class BrokerKeyRotation:
         return False
 
 
-def _write_configurations(state_dir: Path, accounts: str) -> None:
+def write_configurations(state_dir: Path, accounts: BrokerAccounts) -> None:
     """Write `ACCOUNTS_CONF`, and update the server configurations that `meshfold init` wrote next to it."""
-    write_private(state_dir / ACCOUNTS_CONF, accounts.encode())
-    preload = accounts.splitlines()[-1]
+    write_private(state_dir / ACCOUNTS_CONF, accounts.config().encode())
     for path in sorted(state_dir.glob("nats-*.conf")):
         text = path.read_text()
-        if (updated := re.sub(r"(?m)^resolver_preload: \{.*\}$", preload, text)) != text:
+        if (updated := accounts.updated(text)) != text:
             mode = path.stat().st_mode
             write_private(path, updated.encode())
             path.chmod(mode)

@@ -88,15 +88,7 @@ class FormerIssuers:
         if is_revoked(grant, control.policy_store.record.revoked) or (expired and renewal_policy is None):
             return
         if COPIES + name not in values:
-            made = control.authority.issuer.issue_grant(
-                grant.subject_pub,
-                grant.capabilities,
-                not_before_ms=grant.not_before_ms,
-                not_after_ms=grant.not_after_ms,
-                policy_epoch=grant.policy_epoch,
-                depth_left=grant.links[-1].depth_left,
-            )
-            await log.compare_and_set(COPIES + name, made.raw, 0)
+            await log.compare_and_set(COPIES + name, control.authority.issuer.copy_of(grant).raw, 0)
         copy = logged_grant(log.state.values[COPIES + name].value)
         if GRANTS + copy.hash.hex() not in values:
             if renewal_policy is not None:

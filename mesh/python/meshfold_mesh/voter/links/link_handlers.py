@@ -43,7 +43,7 @@ from meshfold_security.endorsement import check_endorsement, endorse
 from meshfold_security.key_tree import path_of
 from meshfold_security.tunnel import Card, LinkKey, read_application, write_application
 
-__all__ = ("LinkHandlers",)
+__all__ = ("LinkHandlers", "card_of")
 
 #: The maximum valid tokens, and the maximum earlier meshes that are remembered for one name.
 TOKENS_MAX: Final = 1024
@@ -59,16 +59,17 @@ def _row(site: LinkedSite) -> SiteRow:
     return SiteRow(site.name, site.link, site.card.fingerprint)
 
 
-def _card(issuer: Issuer, link: str) -> Card:
+def card_of(issuer: Issuer, link: str) -> Card:
+    """Return the card of this site's end of a link, for the enrol key of an issuer."""
     key = LinkKey(issuer.enrol_key.link_seed(link))
     trust = issuer.trust
-    return Card(key.sign_pub, trust.cluster, trust.identity_root, trust.grant_root, key.tunnel_pub)
+    return Card(key.sign_pub, trust.cluster, *trust.first_roots, key.tunnel_pub)
 
 
-def _voters_pub(name: str, card: Card, endorsement: bytes) -> bytes:
+def _voters_pub(name: str, card: Card, endorsement: bytes, registry: LinkRegistry) -> bytes:
     """Return the key of a site's voters, after checking that the card's fingerprint belongs to that site."""
     try:
-        return check_endorsement(endorsement, card)
+        return check_endorsement(endorsement, card, registry.roots(card.fingerprint))
     except FrameRejected:
         what = f"the mesh with the fingerprint {card.fingerprint} has not signed the keys of {name}"
         raise ConfigError(
@@ -130,7 +131,7 @@ class LinkHandlers:
         await self._registry.put_token(new_id.hex(), issued)
         issuer = self._enrol_keys.issuer(key_id)
         secret = issuer.enrol_key.token_secret(new_id)
-        card = _card(issuer, table.name)
+        card = card_of(issuer, table.name)
         ours = (card, endorse(issuer, card))
         return LinkToken(
             SiteToken(new_id, secret, request.name, table.relay, *ours, until_ms).encode(), until_ms
@@ -161,13 +162,13 @@ class LinkHandlers:
             raise ConfigError("this mesh issued the token", fix="join at the other site", item="token")
         tables = (table for table in self._control.rules.current.links if table.has(token.site))
         table = next(tables, None) or self._table(token.site)
-        card = _card(issuer, table.name)
+        card = card_of(issuer, table.name)
         introduction = SiteIntroduction(token.id, check_site(request.name), endorse(issuer, card))
         site = LinkedSite(
             name=token.site,
             link=table.name,
             card=token.card,
-            voters_pub=_voters_pub(token.site, token.card, token.endorsement),
+            voters_pub=_voters_pub(token.site, token.card, token.endorsement, self._registry),
             our_name=request.name,
             key_id=key_id,
             application=write_application(token.secret, card, introduction.encode()),
@@ -214,7 +215,7 @@ class LinkHandlers:
                 name=name,
                 link=table.name,
                 card=application.card,
-                voters_pub=_voters_pub(name, application.card, said.endorsement),
+                voters_pub=_voters_pub(name, application.card, said.endorsement, self._registry),
                 our_name=token.our_name,
                 key_id=token.key_id,
             )
@@ -378,7 +379,7 @@ class LinkHandlers:
             # The link's node gets no seed of a later key before a token or a site uses it.
             for key_id in [key_id for link, key_id in used if link == table.name] or [FIRST_ID]:
                 issuer = keys.issuer(key_id)
-                ours = issuer.enrol_key.link_seed(table.name), _card(issuer, table.name)
+                ours = issuer.enrol_key.link_seed(table.name), card_of(issuer, table.name)
                 ids = tuple(name for name, end in unspent.items() if end == (table.name, key_id))
                 links.append(PlannedLink(table, key_id, *ours, (table.name, key_id) in inviting, ids))
         return LinkPlan(version, len(nodes) > 1, links, sites)

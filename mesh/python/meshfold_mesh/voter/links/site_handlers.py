@@ -23,24 +23,35 @@ from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.limits import SITE_VOTER_CHANGES
-from meshfold_mesh.protocol.links import LinkedSite, ReportRevocations, SignedRevocations, SiteQuery
+from meshfold_mesh.protocol.links import (
+    LinkedSite,
+    ReportRevocations,
+    ReportSiteKeys,
+    SignedRevocations,
+    SiteKeys,
+    SiteQuery,
+    UseNextKey,
+)
 from meshfold_mesh.protocol.producer_groups import group_id
 from meshfold_mesh.protocol.retirements import VOTERS_GROUP
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VoucherKeys, VouchRequest, VouchResponse
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.links.link_handlers import card_of
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
 from meshfold_mesh.voter.state.link_registry import LinkRegistry, RemoteVoters
 from meshfold_mesh.voter.store.schemas import description_of
-from meshfold_security import GrantStore, Identity
+from meshfold_security import GrantStore, Identity, Trust
 from meshfold_security.capability import matches
+from meshfold_security.endorsement import check_endorsement, endorse
 from meshfold_security.epochs import unpack_vector
 from meshfold_security.key_tree import path_of
 from meshfold_security.revocations import FORMER_MAX, FormerProducer, Revocations
 from meshfold_security.site_voters import SiteVoters
+from meshfold_security.tunnel import Card
 from meshfold_security.voter_list import VoterList
 from meshfold_security.voucher import Voucher
 
@@ -172,13 +183,13 @@ class SiteHandlers:
         try:
             voucher = self.checked(query.voucher, mirror)
             keys = voucher.open(self._control.enrol_keys.voucher_keys(), mirror)
+            removed_ns = self._registry.removed_ns(voucher.mesh, voucher.issuer)
         except FrameRejected as error:
             return VoucherKeys(refused=error.reason)
         revoked = self._registry.revoked(mirror.variant).get(
             _key(voucher.address.text, voucher.producer.tag), ()
         )
         times_ns = [at_ns for epochs, at_ns in revoked if voucher.vector < epochs]
-        removed_ns = self._registry.removed_ns(voucher.fingerprint, voucher.issuer)
         revoked_ns = min(filter(None, (*times_ns, removed_ns)), default=None)
         return VoucherKeys(
             {key_class: keys[key_class] for key_class in wanted},
@@ -251,9 +262,9 @@ class SiteHandlers:
         """
         said = Revocations.check(query.statement)
         site = self._registry.site(query.site)
-        if site is None or said.fingerprint != site.card.fingerprint:
+        if site is None or said.mesh.fingerprint != site.card.fingerprint:
             raise FrameRejected("cluster", "the revocations are from another mesh")
-        if self._registry.removed_ns(said.fingerprint, said.issuer) is not None:
+        if self._registry.removed_ns(said.mesh, said.issuer) is not None:
             raise FrameRejected("revoked", "a removed voter has signed the revocations")
         before = self._registry.revoked(site.name)
         revoked = dict(before)
@@ -269,52 +280,86 @@ class SiteHandlers:
             await self._registry.put_revoked(site.name, dict(list(revoked.items())[-REVOKED_MAX:]))
         return NOTHING
 
-    async def voters(self, sender: Identity, query: Empty) -> SignedRevocations:
-        """Handle `link_voters`. The statement is empty if the voters have never changed.
+    async def voters(self, sender: Identity, query: SiteQuery) -> SiteKeys:
+        """Handle `link_voters`.
 
         :raises NoQuorum: during a change, because the enrol key may not have been replaced yet
         """
         values = self._control.log.state.values
         if NEXT_KEY in values:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
-        if VOTERS_KEY not in values:
-            return SignedRevocations(b"")
         keys = self._control.enrol_keys
-        return SignedRevocations(
-            SiteVoters.write(keys.issuer(keys.current_id), VoterList.parse(values[VOTERS_KEY].value))
-        )
+        roots = self._known_voters.state().roots
+        if VOTERS_KEY not in values:
+            return SiteKeys(roots, b"")
+        voters = SiteVoters.write(keys.issuer(keys.current_id), VoterList.parse(values[VOTERS_KEY].value))
+        site = self._registry.site(query.site)
+        if site is None or not site.next_key_id:
+            return SiteKeys(roots, voters)
+        issuer = keys.issuer(site.next_key_id)
+        card = card_of(issuer, site.link)
+        return SiteKeys(roots, voters, (card, endorse(issuer, card)))
 
-    async def voters_changed(self, sender: Identity, query: ReportRevocations) -> Empty:
+    async def use_next_key(self, sender: Identity, request: UseNextKey) -> Empty:
+        """Handle `link_next_key`."""
+        site = self._registry.site(request.site)
+        if site is not None and site.next_key_id:
+            await self._registry.put_site(structs.replace(site, key_id=site.next_key_id, next_key_id=0), site)
+        return NOTHING
+
+    async def voters_changed(self, sender: Identity, query: ReportSiteKeys) -> Empty:
         """Handle `link_voters_changed`. An earlier list is ignored.
 
-        :raises FrameRejected: if that site has not signed the statement
+        :raises FrameRejected: if that site has not signed the statement with its newest root keys
         :raises WouldBlock: if its voters change too often
         """
-        site = self._registry.site(query.site)
-        if site is None:
-            raise FrameRejected("cluster", "the voter list is from another mesh")
-        voters, voucher_pub = SiteVoters.check(query.statement, site.card)
         async with self._changing:
-            known = self._registry.voters(site.card.fingerprint)
-            if not known or known[-1].number < voters.number:
-                self._voter_changes.charge(f"@{site.name}")
-                issuers = tuple(voter.certificate.identity_pub for voter in voters.voters)
-                since_ns = (self._clock.now_ms() + BROKER_AHEAD_MS) * 10**6
-                must_rotate = voucher_pub != self._registry.voters_pub(site) or any(
-                    earlier.must_rotate for earlier in known[-1:]
-                )
-                known.append(
-                    RemoteVoters(voters.number, voters.issued_ms, issuers, voucher_pub, since_ns, must_rotate)
-                )
-                del known[:-VOTER_LISTS_MAX]
-                await self._registry.put_voters(site.card.fingerprint, known)
-                self._audit.record(f"@{site.name}", "voters", site.name, True, f"voter list {voters.number}")
-            if known[-1].must_rotate:
-                if paths := topmost(map(path_of, self._leaving(site))):
-                    await self._control.policy_store.revoke_and_rotate(set(), paths, members=False)
-                known[-1] = structs.replace(known[-1], must_rotate=False)
-                await self._registry.put_voters(site.card.fingerprint, known)
+            site = self._registry.site(query.site)
+            if site is None:
+                raise FrameRejected("cluster", "the voter list is from another mesh")
+            known_roots = self._registry.roots(site.card.fingerprint)
+            mesh = site.card.mesh.with_roots(known_roots).with_roots(query.keys.roots)
+            voters = SiteVoters.check(query.keys.voters, mesh) if query.keys.voters else None
+            if mesh.chain.rotations and voters is None:
+                raise FrameRejected("sig", "new root keys without their voters")
+            if mesh.roots != known_roots:
+                await self._registry.put_roots(mesh)
+            if voters is not None:
+                await self._follow_voters(site, voters, mesh.chain.rotations)
+            if query.keys.next_card is not None and mesh.chain.rotations:
+                await self._follow_card(site, *query.keys.next_card, mesh)
         return NOTHING
+
+    async def _follow_voters(self, site: LinkedSite, said: SiteVoters, rotations: int) -> None:
+        voters, voucher_pub = said
+        known = self._registry.voters(site.card.fingerprint)
+        if not known or (known[-1].rotations, known[-1].number) < (rotations, voters.number):
+            self._voter_changes.charge(f"@{site.name}")
+            issuers = tuple(voter.certificate.identity_pub for voter in voters.voters)
+            since_ns = (self._clock.now_ms() + BROKER_AHEAD_MS) * 10**6
+            must_rotate = voucher_pub != self._registry.voters_pub(site) or any(
+                earlier.must_rotate for earlier in known[-1:]
+            )
+            known.append(
+                RemoteVoters(
+                    voters.number, voters.issued_ms, issuers, voucher_pub, since_ns, must_rotate, rotations
+                )
+            )
+            del known[:-VOTER_LISTS_MAX]
+            await self._registry.put_voters(site.card.fingerprint, known)
+            self._audit.record(f"@{site.name}", "voters", site.name, True, f"voter list {voters.number}")
+        if known[-1].must_rotate:
+            if paths := topmost(map(path_of, self._leaving(site))):
+                await self._control.policy_store.revoke_and_rotate(set(), paths, members=False)
+            known[-1] = structs.replace(known[-1], must_rotate=False)
+            await self._registry.put_voters(site.card.fingerprint, known)
+
+    async def _follow_card(self, site: LinkedSite, card: Card, endorsement: bytes, mesh: Trust) -> None:
+        """Use another key for the remote end, if it belongs to the newest key of that site's voters."""
+        is_same_mesh = card.fingerprint == mesh.fingerprint
+        voters_pub = check_endorsement(endorsement, card, mesh.roots) if is_same_mesh else b""
+        if voters_pub == self._registry.voters_pub(site) != site.voters_pub:
+            await self._registry.put_site(structs.replace(site, card=card, voters_pub=voters_pub), site)
 
 
 def _key(route: str, producer: bytes) -> str:

@@ -82,7 +82,7 @@ class StatementHandlers:
             raise FrameRejected("route", "the voucher is about another route")
         if not voucher.groups.keys() >= {VOTERS_GROUP, statement_group(query.frame)}:
             raise FrameRejected("role", "no voter of that site has signed the statement")
-        removed_ns = self._registry.removed_ns(voucher.fingerprint, voucher.issuer)
+        removed_ns = self._registry.removed_ns(voucher.mesh, voucher.issuer)
         if removed_ns is not None and removed_ns < self._clock.now_ms() * 10**6:
             raise FrameRejected("revoked", "a removed voter has vouched for the statement")
         if not is_statement(Header.parse(query.frame)):

@@ -17,7 +17,7 @@ from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR, operator_of
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
-from meshfold_mesh.voter.state.member_registry import SEEN, MemberRegistry
+from meshfold_mesh.voter.state.member_registry import SEEN, UNAPPROVED, MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_security import Identity
 from meshfold_security.identity import utc
@@ -98,9 +98,14 @@ class DormancyTracker:
 
     def is_dormant(self, member: Identity) -> bool:
         """Whether a member needs an approval."""
+        if self._unapproved_key(member) in self._log.state.values:
+            return True
         limit_ms = self._limit_ms(member)
         offline_ms = self._clock.now_ms() - self._seen_ms(member)
         return limit_ms is not None and offline_ms > limit_ms + self._step_ms(member) + LATE_MS
+
+    def _unapproved_key(self, member: Identity) -> str:
+        return UNAPPROVED + self._members.member_for(member).tag.hex()
 
     def require_awake(self, member: Identity) -> None:
         """Check that the member is not dormant.
@@ -114,6 +119,8 @@ class DormancyTracker:
             )
 
     def _text(self, member: Identity) -> str:
+        if self._unapproved_key(member) in self._log.state.values:
+            return f"{member.name} may belong to the thief of the former root key"
         limit = duration_text(self._limit_ms(member) or 0)
         return f"{member.name} was last online at {utc(self._seen_ms(member))}, and is dormant after {limit}"
 
@@ -141,6 +148,8 @@ class DormancyTracker:
     async def approve(self, member: Identity) -> None:
         """Restart a member's dormancy timer. Raises the control log's errors."""
         await self._log.put(SEEN + self._members.member_for(member).tag.hex(), b"%d" % self._clock.now_ms())
+        if (key := self._unapproved_key(member)) in self._log.state.values:
+            await self._log.delete(key)
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for each dormant member that is trying to return."""

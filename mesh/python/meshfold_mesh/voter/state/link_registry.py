@@ -14,14 +14,24 @@ from itertools import takewhile
 from typing import Final, TypeVar
 
 import msgspec
+from msgspec import structs
 
+from meshfold_consensus.key_value_store import KeyValueStore
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.links import LinkedSite
-from meshfold_security import IssuerCertificate
+from meshfold_security import IssuerCertificate, Trust
+from meshfold_security.root_chain import RootChain
 
-__all__ = ("IssuedToken", "LinkRegistry", "RemoteVoters", "Revoked")
+__all__ = (
+    "IssuedToken",
+    "LinkRegistry",
+    "RemoteVoters",
+    "Revoked",
+    "sites_with_next_key",
+    "without_link_tokens",
+)
 
 T = TypeVar("T")
 
@@ -64,13 +74,31 @@ class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
     since_ns: int
     #: whether a removed voter may still know the keys of the routes that the mesh receives
     must_rotate: bool
+    #: how often the root keys had been replaced
+    rotations: int = 0
 
-    def excludes(self, issuer: IssuerCertificate) -> bool:
-        """Return whether an issuer had been removed, as opposed to being listed or added later."""
+    def excludes(self, issuer: IssuerCertificate, rotations: int) -> bool:
+        """Return whether an issuer had been removed, as opposed to being listed or added later.
+
+        :param rotations: how often the root keys had been replaced when they certified it
+        """
+        if rotations != self.rotations:
+            return rotations < self.rotations
         return issuer.identity_pub not in self.issuers and issuer.not_before_ms <= self.issued_ms
 
 
 _VOTERS: Final = Codec("control.remote_voters", list[RemoteVoters])
+
+
+def sites_with_next_key(state: KeyValueStore, key_id: int) -> dict[str, bytes]:
+    """Return the log values that move the ends of all links to another enrol key."""
+    sites = {key: _SITE.decode(saved.value) for key, saved in state.snapshot(f"{PREFIX}site/").items()}
+    return {key: _SITE.encode(structs.replace(site, next_key_id=key_id)) for key, site in sites.items()}
+
+
+def without_link_tokens(state: KeyValueStore) -> dict[str, None]:
+    """Return the log keys of all tokens, each without a value."""
+    return dict.fromkeys(state.snapshot(f"{PREFIX}token/"))
 
 
 class LinkRegistry:
@@ -126,10 +154,26 @@ class LinkRegistry:
         lists = self.voters(site.card.fingerprint)
         return lists[-1].voucher_pub if lists else site.voters_pub
 
-    def removed_ns(self, fingerprint: str, issuer: IssuerCertificate) -> int | None:
-        """Return since when an issuer of another mesh is rejected, or None if it is not."""
-        excluding = takewhile(lambda voters: voters.excludes(issuer), reversed(self.voters(fingerprint)))
+    def removed_ns(self, mesh: Trust, issuer: IssuerCertificate) -> int | None:
+        """Return since when an issuer of another mesh is rejected, or None if it is not.
+
+        :param mesh: the root keys that have certified it
+        :raises FrameRejected: if they contradict the known ones
+        """
+        if known := self.roots(mesh.fingerprint):
+            Trust(mesh.cluster, *RootChain(known).last, roots=known).with_roots(mesh.roots)
+        lists = reversed(self.voters(mesh.fingerprint))
+        excluding = takewhile(lambda voters: voters.excludes(issuer, mesh.chain.rotations), lists)
         return min((voters.since_ns for voters in excluding), default=None)
+
+    def roots(self, fingerprint: str) -> bytes:
+        """Return the known `RootChain` of another mesh."""
+        saved = self._log.state.values.get(f"{PREFIX}roots/{fingerprint}")
+        return b"" if saved is None else saved.value
+
+    async def put_roots(self, mesh: Trust) -> None:
+        """Save the root chain of another mesh."""
+        await self._log.put(f"{PREFIX}roots/{mesh.fingerprint}", mesh.roots)
 
     async def put_voters(self, fingerprint: str, lists: list[RemoteVoters]) -> None:
         """Save the voter lists of another mesh."""

@@ -28,6 +28,7 @@ __all__ = (
     "RESTORED",
     "RETIRED",
     "SEEN",
+    "UNAPPROVED",
     "MemberRegistry",
     "members_with",
 )
@@ -48,6 +49,8 @@ LEVELS: Final = "level/"
 EXPECTED: Final = "expected/"
 #: The same for an operator's confirmation that a retired node has no unsent events. It outlasts its removal.
 NOTHING_UNSENT: Final = "nothing-unsent/"
+#: The same for the mark that it has to be approved, because the root keys were replaced.
+UNAPPROVED: Final = "unapproved/"
 #: The prefix of the state of each member's gateway.
 GATEWAYS: Final = "gateway/"
 #: The prefix of the log keys that mark removed members. It is followed by `NAME/TAG`.
@@ -163,7 +166,7 @@ class MemberRegistry:
     async def forget(self, member: Identity) -> None:
         """Delete what the log has of a retired member, except its name. Raises the control log's errors."""
         await self._log.put(f"{_REMOVED}{member.name}/{member.tag.hex()}", b"")
-        for prefix in (LIVES, RESTORED, SEEN, LEVELS, EXPECTED, GATEWAYS, PREFIX):
+        for prefix in (LIVES, RESTORED, SEEN, LEVELS, EXPECTED, UNAPPROVED, GATEWAYS, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
     def _has_collision(self, node_pub: bytes) -> bool:

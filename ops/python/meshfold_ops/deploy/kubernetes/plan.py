@@ -63,6 +63,8 @@ class Plan(msgspec.Struct, frozen=True):
     links: PlannedLinks = PlannedLinks()
     #: whether the mesh is being restored from backups
     restore: bool = False
+    #: the hash of the recovery key for a new mesh, in hex
+    recovery_hash: str = ""
 
     def selector_of(self, kind: str) -> str:
         """Return the label selector of the pods of a kind of workers."""

@@ -56,7 +56,15 @@ def prepare(pod: VoterPod, token_file: Path) -> None:
 def _create_mesh(pod: VoterPod) -> None:
     plan = pod.plan
     lock = RootLock(passphrase=pod.passphrase())
-    init_mesh(pod.folder, lock, mesh=plan.mesh, voters=["voter-0"], url=plan.url, if_missing=True)
+    init_mesh(
+        pod.folder,
+        lock,
+        mesh=plan.mesh,
+        voters=["voter-0"],
+        url=plan.url,
+        if_missing=True,
+        recovery_hash=lambda: bytes.fromhex(plan.recovery_hash),
+    )
     log.info("created the mesh %s", plan.mesh)
 
 
