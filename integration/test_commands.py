@@ -153,7 +153,8 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "node join": (lambda m: ["--state-dir", "second", "--token-file", _token(m)], ("mesh", "node", "id")),
     "node ls": (lambda m: [], ("nodes",)),
     "node approve": (lambda m: ["guest"], ("name", "id", "dormant")),
-    "node retire": (lambda m: ["guest"], ("name", "id", "retired", "policy_epoch")),
+    "node retire": (lambda m: ["guest"], ("name", "id", "retired", "policy_epoch", "remaining")),
+    "node accept": (lambda m: ["guest"], ("count", "first")),
     "node rm": (lambda m: ["guest"], ("name", "id", "retired")),
 }
 #: Commands that other tests run, because they need a special mesh, such as one with a clone.

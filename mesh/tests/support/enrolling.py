@@ -98,7 +98,7 @@ class Mesh:
         invite.admissions.append(admission)
         self.invites.save(invite)
 
-    async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
+    async def register(self, invite: Invite, identity: Identity, grants: list[Grant]) -> list[Grant]:
         """Record a node."""
         if identity not in self.admitted:
             self.admitted.append(identity)

@@ -128,7 +128,8 @@ def test_changed_labels_retire_no_member(
     monkeypatch.setattr(membership, "node_at", lambda host, port: None)
     monkeypatch.setattr(api, "_list", list_objects)
     controller.Controller(0).step(pod)
-    assert (("node", "retire", offline.id) in commands) == is_retired
+    steps = [words[1] for words in commands if words[0] == "node" and offline.id in words]
+    assert steps == (["retire", "accept", "rm"] if is_retired else [])
 
 
 def test_only_the_node_of_a_pod_becomes_a_voter_and_then_the_copy_of_the_passphrase_is_deleted(

@@ -77,6 +77,7 @@ _LISTED_KINDS: Final = frozenset(
         ProblemKind.CLONE,
         ProblemKind.RESTORED,
         ProblemKind.DORMANT,
+        ProblemKind.RETIRED_AUTHOR,
         ProblemKind.EXPIRING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,

@@ -13,6 +13,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.record_codec import EarlierShape
 from meshfold_mesh.protocol.access import Access, Administers, Either, Holds, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
+from meshfold_mesh.protocol.creations import CreationSummary
 from meshfold_mesh.protocol.gateways import RolloutState
 from meshfold_mesh.protocol.paging import PageQuery
 from meshfold_mesh.protocol.policy import KEY_CHANGE_S, SignedChange
@@ -115,21 +116,27 @@ class MemberSelector(ChangeRequest, frozen=True):
     node: str
 
 
-class RetireMember(MemberSelector, frozen=True):
+class _RetireMemberV3(MemberSelector, frozen=True):
+    #: `stolen` also ends its tokens and grants. `replaced` is for a voter that has failed: its creations are
+    #: kept without a warning
+    reason: Literal["unneeded", "stolen", "replaced"] = "unneeded"
+
+
+class RetireMember(_RetireMemberV3, frozen=True):
     """Retires a member, unless it is retired."""
 
     #: the operator confirms that it has no events that the broker lacks
     nothing_unsent: bool = False
 
 
-def _without_confirmation(request: RetireMember) -> MemberSelector:
+def _without_confirmation(request: RetireMember) -> _RetireMemberV3:
     if request.nothing_unsent:
         raise ConfigError(
             "--nothing-unsent needs format level 4",
             fix="first run: meshfold upgrade finish",
             item=request.node,
         )
-    return MemberSelector(request.node)
+    return _RetireMemberV3(request.node, request.reason)
 
 
 class RetirementGaps(Record, frozen=True):
@@ -149,6 +156,8 @@ class _RetiredMemberV3(RecordedMember, frozen=True, kw_only=True):
     policy_epoch: int
     #: ids of the open tokens that admitted it, or would admit a node of its name
     tokens: list[str]
+    #: the tokens and grants that were ended, because it was stolen
+    ended: CreationSummary
 
 
 class RetiredMember(_RetiredMemberV3, frozen=True, kw_only=True):
@@ -250,7 +259,7 @@ MEMBER_RETIRE: Final = Call(
     access=Access(Administers("retire a member")),
     request_since=4,
     response_since=4,
-    earlier_requests=[EarlierShape(3, MemberSelector, downgrade=_without_confirmation)],
+    earlier_requests=[EarlierShape(3, _RetireMemberV3, downgrade=_without_confirmation)],
     earlier_responses=[EarlierShape(3, SignedChange[_RetiredMemberV3])],
 )
 MEMBER_REMOVE: Final = Call(

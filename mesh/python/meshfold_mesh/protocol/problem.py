@@ -45,6 +45,8 @@ class ProblemKind(StrEnum):
     RESTORED = "restored"
     #: a member has returned after too long, and is waiting for approval
     DORMANT = "dormant"
+    #: tokens, grants, links, members or rules of a retired member are neither ended nor accepted
+    RETIRED_AUTHOR = "retired_author"
     #: a permission or credential expires soon, and is not being renewed
     EXPIRING = "expiring"
     CONTROL_LOG = "control_log"

@@ -73,7 +73,8 @@ class Control:
         self._trust = trust
         self.log = log
         self.policy_store = policy_store
-        self.members = MemberRegistry(trust.known_voters, log, lambda: policy_store.record.revoked)
+        self.members = MemberRegistry(me.clock, trust.known_voters, log, lambda: policy_store.record.revoked)
+        self.authorship = self.members.authorship
         self.log_handlers = LogHandlers(responder, log, me.budgets)
         elections = Elections(
             log, me.clock.physical, has_leader_lease=log.has_leader_lease, owner_of=member_of

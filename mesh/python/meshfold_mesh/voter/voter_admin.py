@@ -161,7 +161,7 @@ class VoterAdmin:
         await self._drive(partial(self._retire, old))
 
     async def _retire(self, name: str) -> None:
-        await self._voter_client.ask(MEMBER_RETIRE, RetireMember(name))
+        await self._voter_client.ask(MEMBER_RETIRE, RetireMember(name, reason="replaced"))
 
     async def _query(self, request: ChangeVoters) -> str:
         progress = await self._voter_client.ask(VOTER_CHANGE, request)

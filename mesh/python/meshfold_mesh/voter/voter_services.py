@@ -30,6 +30,8 @@ from meshfold_mesh.voter.issuer_renewal import IssuerRenewal
 from meshfold_mesh.voter.key_handlers import KeyHandlers
 from meshfold_mesh.voter.members.admissions import Admissions
 from meshfold_mesh.voter.members.contact_handlers import ContactHandlers
+from meshfold_mesh.voter.members.creation_kinds import CreationKinds
+from meshfold_mesh.voter.members.creations import Creations
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.member_handlers import MemberHandlers
 from meshfold_mesh.voter.members.replica_handlers import ReplicaHandlers
@@ -121,6 +123,7 @@ class VoterServices:
         )
         self._grants = grants
         self.rollout = Rollout(me, trust, requester, responder, leader, control)
+        self.creations = Creations(leader, control, CreationKinds(me.clock, control, grants))
         MemberHandlers(
             me,
             trust,
@@ -129,6 +132,7 @@ class VoterServices:
             self.expected,
             self.rollout,
             grants.revoking,
+            creations=self.creations,
             find_gaps=self.store.retirement_gaps.find,
         )
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
@@ -239,8 +243,7 @@ class VoterServices:
         self.keys.start(self._keyed_scope)
         self.login_revoker.start(self._keyed_scope)
         scope.every("expired grants", EXPIRY_S, self.grant_expiry.end_expired, quiet=TRANSIENT)
-        forget = partial(delete_ended_grants, self._parts.me.clock, self.control, self._parts.clock_check)
-        scope.every("ended grants", FORGET_S, forget, quiet=TRANSIENT)
+        scope.every("ended grants", FORGET_S, self._forget, quiet=TRANSIENT)
         scope.every(
             "following the rules",
             EXPIRY_S,
@@ -254,6 +257,10 @@ class VoterServices:
         self.rollout.start(scope)
         self.backups.start(scope)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
+
+    async def _forget(self) -> None:
+        await delete_ended_grants(self._parts.me.clock, self.control, self._parts.clock_check)
+        await self.creations.prune()
 
     async def _notify(self, tag: bytes, call: Call[Any, Any], request: object) -> None:
         parts = self._parts

@@ -78,7 +78,7 @@ rules_app = typer.Typer(no_args_is_help=True, help="Plan, apply and export the r
 for group, commands in (
     (app, (up.up, ui.ui, status.status, why.why, members.init, completion)),
     (rules_app, (rules.plan, rules.apply, rules.export)),
-    (members.node_app, (nodes.ls, nodes.approve, nodes.retire, nodes.rm, nodes.decide)),
+    (members.node_app, (nodes.ls, nodes.approve, nodes.retire, nodes.accept, nodes.rm, nodes.decide)),
     (members.node_app, (service.install, api.api, query.query, audit.audit)),
     (voter_commands.app, (backup.backup, backup.restore, recover.recover)),
     (routes.app, (top.top,)),

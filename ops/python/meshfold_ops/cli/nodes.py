@@ -1,4 +1,4 @@
-"""`meshfold node ls`, `approve`, `retire`, `rm` and `decide`: manage the members of a mesh."""
+"""`meshfold node ls`, `approve`, `retire`, `accept`, `rm` and `decide`: manage the members of a mesh."""
 
 from __future__ import annotations
 
@@ -7,7 +7,16 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
+from msgspec import structs
 
+from meshfold_mesh.protocol.creations import (
+    CREATIONS_ACCEPT,
+    AcceptCreations,
+    Creation,
+    CreationSummary,
+    creation_lines,
+    list_creations,
+)
 from meshfold_mesh.protocol.members import (
     MEMBER_APPROVE,
     MEMBER_REMOVE,
@@ -25,14 +34,22 @@ from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.revisions import revision_text
 
 if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
     from meshfold_security import PolicyRecord
 
-__all__ = ("approve", "decide", "ls", "retire", "rm")
+__all__ = ("accept", "approve", "decide", "ls", "retire", "rm")
 
 #: The routes that a line names.
 ROUTES_SHOWN: Final = 3
 
 MemberArgument = Annotated[str, typer.Argument(help="name, id or id prefix of a member")]
+
+
+class Retirement(RetiredMember, frozen=True, kw_only=True):
+    """The output of `node retire`."""
+
+    #: its creations that still give access
+    remaining: list[Creation]
 
 
 def _state(row: RecordedMember) -> str:
@@ -121,11 +138,18 @@ def retire(
             help="confirm permanently that it has sent all that it has recorded",
         ),
     ] = False,
+    stolen: Annotated[
+        bool, typer.Option("--stolen", help="also end the tokens and temporary grants that it has created")
+    ] = False,
 ) -> None:
     """Retire a member permanently.
 
     Its grants, leases and consumers are terminated, and all keys that it held are rotated. This cannot be
     undone.
+
+    The tokens, temporary grants, links, members and rules that it has created stay valid. The command lists
+    them with the commands that end them, and you can repeat it. `meshfold status` warns until you have ended
+    them, or kept them with `meshfold node accept`.
 
     Events that the node has recorded but not yet sent will never be accepted. If you need them, let the node
     send them first.
@@ -143,17 +167,49 @@ def retire(
         meant = response.name == node or response.id.startswith(node)
         return meant and any(tag_of(key).hex() == response.id for key in policy.revoked)
 
-    request = RetireMember(node, nothing_unsent)
+    request = RetireMember(node, "stolen" if stolen else "unneeded", nothing_unsent)
+
+    async def operation(client: Node) -> Retirement:
+        retired = await client.admin.change_policy(MEMBER_RETIRE, request, done)
+        # A member that has retired itself gets no further response.
+        is_own = retired.name == client.name
+        remaining = [] if is_own else await list_creations(client.admin.query, author=retired.id)
+        return Retirement(**structs.asdict(retired), remaining=remaining)
+
+    call.emit(call.run(operation), lambda retired: list(_retirement_lines(retired)))
+
+
+def _retirement_lines(retired: Retirement) -> Iterator[str]:
+    yield f"{retired.name} {retired.id} is retired; policy epoch {retired.policy_epoch}"
+    yield from _gap_lines(retired)
+    for token in retired.tokens:
+        yield f"a token can admit it again; to prevent that: meshfold node invite --withdraw {token[:16]}"
+    yield from _summary_lines("ended", retired.ended)
+    if retired.remaining:
+        yield "what it has created, also through other members, still gives access. To end it:"
+        yield from creation_lines(retired.remaining)
+        yield f"to keep the rest: meshfold node accept {retired.id}"
+
+
+def _summary_lines(verb: str, summary: CreationSummary) -> Iterator[str]:
+    yield from (f"{verb} {creation.description}" for creation in summary.first)
+    if more := summary.count - len(summary.first):
+        yield f"{verb} {more} more"
+
+
+@on_mesh
+def accept(call: Invocation, node: MemberArgument) -> None:
+    """Keep what a retired member has created.
+
+    You become the author of its remaining tokens, temporary grants, links, members and rules, and
+    `meshfold status` no longer warns about them. First list them with `meshfold node retire`, and end those
+    that you do not recognise.
+
+    Example: meshfold node accept laptop
+    """
     call.emit(
-        call.run(lambda client: client.admin.change_policy(MEMBER_RETIRE, request, done)),
-        lambda response: [
-            f"{response.name} {response.id} is retired; policy epoch {response.policy_epoch}",
-            *_gap_lines(response),
-            *(
-                f"a token can admit it again; to prevent that: meshfold node invite --withdraw {token[:16]}"
-                for token in response.tokens
-            ),
-        ],
+        call.run(lambda client: client.admin.query(CREATIONS_ACCEPT, AcceptCreations(node))),
+        lambda accepted: list(_summary_lines("accepted", accepted)) or ["there is nothing to accept"],
     )
 
 

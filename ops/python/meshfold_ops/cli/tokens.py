@@ -38,7 +38,7 @@ def create(
 @app.command("ls")
 @on_mesh
 def ls(call: Invocation) -> None:
-    """List the tokens, with their roles and expiry dates.
+    """List the tokens, with their roles, expiry dates and authors.
 
     Example: meshfold token ls
     """
@@ -50,7 +50,8 @@ def _line(token: TokenInfo) -> str:
     from meshfold_mesh.rules.roles import date_text
 
     verb = "expires" if token.expires_ms > 1000 * time.time() else "expired"
-    return f"{token.name:<24} {token.role or '(no role)':<20} {verb} {date_text(token.expires_ms)}"
+    role = token.role or "(no role)"
+    return f"{token.name:<24} {role:<20} {verb} {date_text(token.expires_ms)}, created by {token.created_by}"
 
 
 @app.command()

@@ -64,8 +64,8 @@ class Registry(Protocol):
         """Record the next use of an invite durably. Raises a `MeshfoldError` if it is not recorded."""
         ...
 
-    async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
-        """Record an admitted node, and return its further grants.
+    async def register(self, invite: Invite, identity: Identity, grants: list[Grant]) -> list[Grant]:
+        """Record a node that an invite has admitted, and return its further grants.
 
         It is called again if the node retries its request.
         """
@@ -206,7 +206,7 @@ class JoinServer:
             await self._registry.record(invite, admission)
         document = JOIN_DOCUMENT.decode(admission.document)
         further = await self._registry.register(
-            Identity.parse(document.identity), list(map(Grant.parse, document.grants))
+            invite, Identity.parse(document.identity), list(map(Grant.parse, document.grants))
         )
         document = msgspec.structs.replace(
             document, grants=[*document.grants, *(grant.raw for grant in further)]

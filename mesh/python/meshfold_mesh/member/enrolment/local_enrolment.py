@@ -8,6 +8,7 @@ what other sites send. Reserved names are rejected. The rules add further grants
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
@@ -130,6 +131,11 @@ def operator_of(issuer_pub: bytes) -> str:
     `operator` belongs to the folder where the mesh was created.
     """
     return f"{OPERATOR}-{issuer_pub.hex()[:12]}"
+
+
+def is_operator(name: str) -> bool:
+    """Return whether the commands at a voter run under this name."""
+    return re.fullmatch(f"{OPERATOR}(-[0-9a-f]{{12}})?", name) is not None
 
 
 def sign_login(

@@ -381,6 +381,7 @@ class Reporter:
             yield from self._voter.services.restores.problems()
             yield from self._voter.services.control.dormancy.problems()
             yield from self._voter.services.rollout.problems()
+            yield from self._voter.services.creations.problems()
         for tag, why in self._opener.starts.fenced.items():
             name = trust.directory.name_of(tag)
             text = f"ALARM: two copies of {name}, both refused: {why}"

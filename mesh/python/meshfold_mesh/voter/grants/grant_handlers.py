@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import (
@@ -72,10 +72,11 @@ from meshfold_mesh.rules.verbs import advice
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.former_issuers import copies_of
 from meshfold_mesh.voter.grants.replica_grants import ReplicaGrants
+from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.credential_renewal import GRANT_INDEX, GRANTS, is_revoked, logged_grants
 from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, RenewalPolicy, logged_renewal_policy
-from meshfold_security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
+from meshfold_security import Capability, Challenges, Grant, Identity, Link, Opener, PolicyRecord, tag_of
 from meshfold_security.grant import newest_generations
 from meshfold_security.identity import SKEW_MS
 from meshfold_security.key_tree import KEYED, path_of
@@ -108,6 +109,7 @@ class GrantHandlers:
         self._members = control.members
         self._renewal = control.renewal
         self._rules = control.rules
+        self._authorship = control.authorship
         self._dormancy = control.dormancy
         self._held_permissions = control.held_permissions
         self._replica_grants = ReplicaGrants(me.clock, control)
@@ -350,10 +352,12 @@ class GrantHandlers:
         """Handle `grant_issue`: write a grant that the issuer signed, and notify its holder."""
         grant = Grant.parse(request.grant)
         self._book.add(grant, self._me.clock.now_ms())
+        creations = self._creations(sender, grant)
         if request.fresh:
             for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
                 await self._store.rotate(path, lead_ms=0)
-        await self._record_grant(grant)
+        async with self._authorship.recording(sender, *creations):
+            await self._record_grant(grant)
         record = self._store.record
         opens = [
             self._opens(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED
@@ -367,6 +371,16 @@ class GrantHandlers:
             GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms),
             record.encode(),
         )
+
+    def _creations(self, sender: Identity, grant: Grant) -> list[CreationId]:
+        """Return what the sender creates by issuing a grant. A known grant keeps its author."""
+        creation = CreationId.of_grant(grant)
+        if GRANTS + grant.hash.hex() in self._log.state.values or creation in self._authorship.records:
+            return []
+        holder = self._trust.directory.lookup(grant.tag) or self._members.by_tag(grant.tag)
+        if holder is None or not any(own.actions & Action.KEY_ADMIN for own in grant.capabilities):
+            return [creation]
+        return [creation, CreationId.of_administrator(member_of(holder.name), sender)]
 
     async def notify(self, tag: bytes) -> None:
         """Tell a node whose grants have changed to fetch them and a new login.
@@ -422,17 +436,28 @@ class GrantHandlers:
                 fix="change rules.toml and run `meshfold rules apply`, or retire the node",
                 item=request.id,
             )
+        record = await self.revoke_all([grant])
+        return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
+
+    async def revoke_all(self, grants: Sequence[Grant]) -> PolicyRecord:
+        """Revoke grants with their renewals and copies, in one change of the policy.
+
+        If there are several, every key is replaced. Raises the control log's errors.
+        """
         async with self.revoking:
-            generations = self._renewal.generations(grant, self._members.by_tag(grant.tag))
-            generations += self._replica_grants.in_family(grant)
+            generations: list[Grant] = []
+            for grant in grants:
+                generations += self._renewal.generations(grant, self._members.by_tag(grant.tag))
+                generations += self._replica_grants.in_family(grant)
             now_ms = self._me.clock.now_ms()
-            valid = {other.hash for other in generations if now_ms <= other.not_after_ms + SKEW_MS}
-            record = await self._store.revoke(copies_of(self._log, {grant.hash, *valid}), grant)
+            valid = [other for other in generations if now_ms <= other.not_after_ms + SKEW_MS]
+            gone = copies_of(self._log, {grant.hash for grant in (*grants, *valid)})
+            record = await self._store.revoke(gone, grants[0] if len(grants) == 1 else None)
         # The policy drops a revocation once the grant has expired. Deleting the renewal policy keeps it from
         # being renewed after that.
         for revoked in generations:
             await self._log.delete(f"{RENEWABLE}{revoked.hash.hex()}")
-        return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
+        return record
 
     # -- reading grants --
 

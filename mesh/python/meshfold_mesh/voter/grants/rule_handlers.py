@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -18,7 +17,7 @@ from msgspec import structs
 from meshfold_core.errors import ConfigError, VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold_mesh.member.enrolment.local_enrolment import is_operator
 from meshfold_mesh.protocol.grants import GrantRow, list_grants
 from meshfold_mesh.protocol.rules import (
     EARLIER_MAX,
@@ -41,6 +40,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
+from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.store.stream_changes import StreamChanges
 from meshfold_security import GrantStore, Identity
@@ -74,6 +74,7 @@ class RuleHandlers:
         self._book = book
         self._log = control.log
         self._rules = control.rules
+        self._authorship = control.authorship
         self._grants = grants
         self._rule_grants = rule_grants
         self._deciding = asyncio.Lock()
@@ -124,11 +125,15 @@ class RuleHandlers:
                     )
                 number = plan.revision + 1
                 now_ms = self._clock.now_ms()
+                promoted = _administrators(rules) - _administrators(self._rules.current)
+                creations = [CreationId.of_administrator(names, sender) for names, _ in promoted]
+                creations = [*sorted(creations), CreationId("rules", str(number))]
                 async with self._stream_changes.declaring:
                     self._stream_changes.check(rules.streams)
-                    await self._rules.write(
-                        Revision(number, request.text, sender.name, now_ms, closed, request.files)
-                    )
+                    async with self._authorship.recording(sender, *creations):
+                        await self._rules.write(
+                            Revision(number, request.text, sender.name, now_ms, closed, request.files)
+                        )
                 plan = structs.replace(plan, revision=plan.revision + 1)
                 await self._remember(request.text, None)
             await self._rule_grants.follow()
@@ -176,6 +181,7 @@ class RuleHandlers:
             )
         notes += _secrecy_changes(self._rules.current, rules)
         notes += self._stream_changes.check(rules.streams)
+        notes += _remote_history(self._rules.current, rules)
         notes += [
             f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)
         ]
@@ -223,6 +229,29 @@ async def _changes(
     return list(changes.values())
 
 
+def _administrators(rules: MeshRules) -> set[tuple[str, int | None]]:
+    """Return the entries of `[nodes]` that have a role with `admin`, each with the end of that role."""
+    return {(names, role.until_ms) for role in rules.roles if role.admin for names in role.nodes}
+
+
+def _remote_history(old: MeshRules, new: MeshRules) -> list[str]:
+    """Return a note for each role that may now read routes of other sites."""
+    before, after = (
+        {
+            (role.name, target)
+            for role in rules.roles
+            for verb, target in role.permissions
+            if verb == "reads" and "@" in target
+        }
+        for rules in (old, new)
+    )
+    return [
+        f"the role {role} can read all that is stored of the `latest` routes in {target}, even from before"
+        " its permission or its `reads_since`"
+        for role, target in sorted(after - before)
+    ]
+
+
 def _secrecy_changes(old: MeshRules, new: MeshRules) -> list[str]:
     """Return a note for each line of `[secrecy]` that is added or removed."""
     before, after = ({(spell(rule.pattern), rule.secrecy) for rule in rules.secrecy} for rules in (old, new))
@@ -239,7 +268,7 @@ def _invited_administrators(grants: Iterable[GrantRow]) -> list[str]:
         for grant in grants
         if grant.source == "invitation" and not grant.revoked and "KEY_ADMIN" in grant.capabilities[0].actions
     }
-    return sorted(name for name in names if not re.fullmatch(f"{OPERATOR}(-[0-9a-f]{{12}})?", name))
+    return sorted(name for name in names if not is_operator(name))
 
 
 def _digest(data: bytes) -> str:

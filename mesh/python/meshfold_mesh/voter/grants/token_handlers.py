@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import Final
 
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import ConfigError, TooLarge
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
@@ -28,10 +29,11 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rules.roles import Permission, Role
 from meshfold_mesh.rules.verbs import SELF, capabilities_of
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import Capability, pattern_overlap
 
-__all__ = ("TokenHandlers",)
+__all__ = ("PREFIX", "TokenHandlers", "bearer_token", "bearer_tokens")
 
 PREFIX: Final = "bearer-token/"
 #: They all fit into one message.
@@ -51,6 +53,20 @@ _OPEN_ROLE: Final = Role(
 )
 
 
+def bearer_tokens(log: RaftLog) -> dict[str, TokenInfo]:
+    """Return the tokens in this voter's applied log by their digests, including expired ones."""
+    return {
+        key.removeprefix(PREFIX): _TOKEN.decode(saved.value)
+        for key, saved in log.state.snapshot(PREFIX).items()
+    }
+
+
+def bearer_token(log: RaftLog, digest: str) -> TokenInfo | None:
+    """Return one of them, or None."""
+    saved = log.state.values.get(PREFIX + digest)
+    return None if saved is None else _TOKEN.decode(saved.value)
+
+
 class TokenHandlers:
     """Serves the queries on one voter. All but `token_table` require KEY_ADMIN on `>`."""
 
@@ -59,17 +75,12 @@ class TokenHandlers:
         self._book = book
         self._log = control.log
         self._rules = control.rules
+        self._authorship = control.authorship
         self._creating = asyncio.Lock()
         handlers.serve(TOKEN_CREATE, self._create)
         handlers.serve(TOKEN_REVOKE, self._revoke)
         handlers.serve(TOKEN_LIST, self._list)
         handlers.serve(TOKEN_TABLE, self._table)
-
-    def _tokens(self) -> dict[str, TokenInfo]:
-        return {
-            key.removeprefix(PREFIX): _TOKEN.decode(saved.value)
-            for key, saved in self._log.state.snapshot(PREFIX).items()
-        }
 
     def _roles(self) -> dict[str, Role]:
         roles = {role.name: role for role in self._rules.current.roles}
@@ -86,7 +97,7 @@ class TokenHandlers:
             )
         async with self._creating:
             await self._delete_expired()
-            tokens = self._tokens()
+            tokens = bearer_tokens(self._log)
             if request.digest in tokens:
                 return tokens[request.digest]
             if any(token.name == request.name for token in tokens.values()):
@@ -97,16 +108,17 @@ class TokenHandlers:
                     f"the mesh already has {TOKENS_MAX} tokens", fix="revoke unused tokens", item="name"
                 )
             token = TokenInfo(request.name, request.role, self._clock.now_ms() + request.ttl_ms, sender.name)
-            await self._log.put(PREFIX + request.digest, _TOKEN.encode(token))
+            async with self._authorship.recording(sender, CreationId("bearer_token", request.digest)):
+                await self._log.put(PREFIX + request.digest, _TOKEN.encode(token))
             return token
 
     async def _delete_expired(self) -> None:
-        for digest, token in self._tokens().items():
+        for digest, token in bearer_tokens(self._log).items():
             if token.expires_ms <= self._clock.now_ms():
                 await self._log.delete(PREFIX + digest)
 
     async def _revoke(self, sender: Identity, request: RevokeToken) -> TokenInfo:
-        for digest, token in self._tokens().items():
+        for digest, token in bearer_tokens(self._log).items():
             if token.name == request.name:
                 await self._log.delete(PREFIX + digest)
                 return token
@@ -115,12 +127,12 @@ class TokenHandlers:
         )
 
     async def _list(self, sender: Identity, request: Empty) -> TokenList:
-        return TokenList(sorted(self._tokens().values(), key=lambda token: token.name))
+        return TokenList(sorted(bearer_tokens(self._log).values(), key=lambda token: token.name))
 
     async def _table(self, sender: Identity, request: TokenTableQuery) -> TokenTable:
         """Return the tokens, but only those rules that concern the routes of the sender."""
         held = [capability for grant in self._book.grants_of(sender.tag) for capability in grant.capabilities]
-        tokens = self._tokens() if held else {}
+        tokens = bearer_tokens(self._log) if held else {}
         state = (sorted(tokens), self._rules.revision.revision, sorted(set(map(repr, held))))
         version = hashlib.sha256(repr(state).encode()).hexdigest()[:32]
         if version == request.version:

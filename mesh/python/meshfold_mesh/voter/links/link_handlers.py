@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 from msgspec import structs
@@ -36,6 +37,7 @@ from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.policy.enrol_keys import FIRST_ID
 from meshfold_mesh.voter.policy.policy_rules import topmost
+from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.link_registry import IssuedToken, LinkRegistry
 from meshfold_mesh.voter.store.retirements import GRACE_MS
 from meshfold_security import Identity, Issuer
@@ -127,7 +129,8 @@ class LinkHandlers:
             table.name, check_site(request.name), until_ms, request.uses, self._registry.index, key_id
         )
         new_id = os.urandom(16)
-        await self._registry.put_token(new_id.hex(), issued)
+        async with self._control.authorship.recording(sender, CreationId("link_token", new_id.hex())):
+            await self._registry.put_token(new_id.hex(), issued)
         issuer = self._enrol_keys.issuer(key_id)
         secret = issuer.enrol_key.token_secret(new_id)
         card = _card(issuer, table.name)
@@ -173,8 +176,9 @@ class LinkHandlers:
             application=write_application(token.secret, card, introduction.encode()),
             relay=token.relay,
         )
+        recording = self._control.authorship.recording(sender, CreationId("link", site.name))
         async with self._changing:
-            return await self._record(sender, table, site)
+            return await self._record(sender, table, site, recording)
 
     async def admit(self, sender: Identity, request: AdmitSite) -> SiteRow:
         """Handle `link_admit`. The link's node only carries the message: the voters check the token.
@@ -198,7 +202,7 @@ class LinkHandlers:
                     raise ConfigError(what, fix="then invite it again", item=name)
                 self._check_name(table, known)
                 return _row(known)
-            token = self._registry.tokens().get(said.token_id.hex())
+            token = self._registry.token(said.token_id.hex())
             is_valid = application.has_token(issuer.enrol_key.token_secret(said.token_id))
             if (
                 not is_valid
@@ -221,7 +225,10 @@ class LinkHandlers:
             self._check_name(table, site)
             used = structs.replace(token, sites=tuple(dict.fromkeys((*token.sites, name))))
             await self._registry.put_token(said.token_id.hex(), used)
-            return await self._record(sender, table, site)
+            recording = self._control.authorship.admitting(
+                CreationId("link", name), CreationId("link_token", said.token_id.hex())
+            )
+            return await self._record(sender, table, site, recording)
 
     def _check_use(self, token: IssuedToken, name: str, card: Card) -> None:
         if name not in token.sites and len(token.sites) >= token.uses:
@@ -250,7 +257,13 @@ class LinkHandlers:
         if (known is None or known.removed_at) and len(self._linked()) >= SITES_MAX:
             raise ConfigError(f"a mesh has at most {SITES_MAX} other sites", item=site.name)
 
-    async def _record(self, sender: Identity, table: LinkTable, site: LinkedSite) -> SiteRow:
+    async def _record(
+        self,
+        sender: Identity,
+        table: LinkTable,
+        site: LinkedSite,
+        recording: AbstractAsyncContextManager[None],
+    ) -> SiteRow:
         self._check_name(table, site)
         known = self._registry.site(site.name)
         if known is not None and known.card.fingerprint != site.card.fingerprint:
@@ -260,9 +273,10 @@ class LinkHandlers:
         others = [
             fingerprint for fingerprint in dict.fromkeys(earlier) if fingerprint != site.card.fingerprint
         ]
-        await self._registry.put_site(
-            structs.replace(site, earlier_fingerprints=tuple(others[-EARLIER_MAX:])), known
-        )
+        async with recording:
+            await self._registry.put_site(
+                structs.replace(site, earlier_fingerprints=tuple(others[-EARLIER_MAX:])), known
+            )
         self._audit.record(sender.name, "link", site.name, True, f"fingerprint {site.card.fingerprint}")
         return _row(site)
 

@@ -39,6 +39,7 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security import Grant, Identity, tag_of
 
@@ -125,7 +126,7 @@ class Admissions:
             used = msgspec.structs.replace(invite, admissions=[*invite.admissions, admission])
             await asyncio.to_thread(self._files.save, used)
 
-    async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
+    async def register(self, invite: Invite, identity: Identity, grants: list[Grant]) -> list[Grant]:
         """Record an admitted node and its grants, unless that was done.
 
         Return the grants that the rules add.
@@ -135,7 +136,8 @@ class Admissions:
             # Another key with its tag can have joined since it was admitted.
             members.check_free(identity.name, identity.node_pub)
             await self._grants.record_renewable(dict.fromkeys(grants, FOR_EVER))
-            await members.record(self._trust.directory.admit(identity.raw))
+            token = CreationId("join_token", invite.token.id.hex())
+            await members.record(self._trust.directory.admit(identity.raw), token)
         if members.by_tag(identity.tag) is None or members.is_retired(identity.node_pub):
             return []
         grace_ms = self._control.policy_store.record.grace_ms
@@ -178,7 +180,10 @@ class Admissions:
             await self.invites.withdraw(invite)
         else:
             self._check_proof(sender, request)
-            await self.invites.add(invite)
+            if not self.invites.knows(invite.token.id):
+                creation = CreationId("join_token", invite.token.id.hex())
+                async with self._control.authorship.recording(sender, creation):
+                    await self.invites.add(invite)
         return NOTHING
 
     def _check_proof(self, sender: Identity, request: PutInvite) -> None:

@@ -14,8 +14,10 @@ from msgspec import structs
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.durable.entry import STOP_LEVEL
 from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.enrolment.local_enrolment import is_operator
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.creations import CREATIONS_ACCEPT, AcceptCreations, CreationSummary
 from meshfold_mesh.protocol.members import (
     MEMBER_APPROVE,
     MEMBER_LIST,
@@ -32,6 +34,7 @@ from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.creations import Creations
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.rollout import Rollout
 from meshfold_mesh.voter.state.credential_renewal import logged_grants
@@ -58,9 +61,11 @@ class MemberHandlers:
         rollout: Rollout,
         revoking: asyncio.Lock,
         *,
+        creations: Creations,
         find_gaps: Callable[[Identity], Awaitable[RetirementGaps | None]],
     ) -> None:
         self._find_gaps = find_gaps
+        self._creations = creations
         self._rollout = rollout
         self._expected = expected
         self._revoking = revoking
@@ -71,6 +76,7 @@ class MemberHandlers:
         handlers.serve(MEMBER_APPROVE, self.approve)
         handlers.serve(MEMBER_RETIRE, self.retire)
         handlers.serve(MEMBER_REMOVE, self.remove)
+        handlers.serve(CREATIONS_ACCEPT, self.accept)
 
     async def members(self, sender: Identity, request: PageQuery) -> RecordedMembers:
         """Handle `members`: the next members in the log."""
@@ -116,6 +122,9 @@ class MemberHandlers:
             )
         if request.nothing_unsent:
             self._check_confirmation(identity, request.node)
+        # Only an operator replaces voters. Any other sender could hide a stolen member in this way.
+        if request.reason != "replaced" or not is_operator(sender.name):
+            await self._creations.begin_retirement(identity)
         store = self._control.policy_store
         # A client retries a slow query. The retry waits for the first attempt, and then has nothing to do.
         async with self._revoking:
@@ -124,6 +133,10 @@ class MemberHandlers:
                 grants = [grant for node in family for grant in self._grants(node)]
                 keys = [node.node_pub for node in family]
                 await store.revoke([*keys, *(grant.hash for grant in grants)], None)
+        ended = CreationSummary()
+        if request.reason == "stolen":
+            ended = await self._creations.end_tokens_and_grants(identity)
+        await self._creations.finish_retirement(identity)
         if request.nothing_unsent:
             # Only now, because it must not apply to a node that can still record.
             await self._control.members.confirm_nothing_unsent(identity)
@@ -132,9 +145,20 @@ class MemberHandlers:
         record = store.record
         tokens = self._control.invites.open_for(identity.name, self._me.clock.now_ms())
         retired = RetiredMember(
-            **structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch, tokens=tokens, gaps=gaps
+            **structs.asdict(self._row(identity)),
+            policy_epoch=record.policy_epoch,
+            tokens=tokens,
+            ended=ended,
+            gaps=gaps,
         )
         return SignedChange(retired, record.encode())
+
+    async def accept(self, sender: Identity, request: AcceptCreations) -> CreationSummary:
+        """Handle `creations_accept`. See `Creations.accept`.
+
+        :raises ConfigError: if no member matches, or several do
+        """
+        return await self._creations.accept(sender, await self._find(request.node))
 
     def _check_confirmation(self, member: Identity, which: str) -> None:
         name = member.name
@@ -157,7 +181,8 @@ class MemberHandlers:
     async def remove(self, sender: Identity, request: MemberSelector) -> RecordedMember:
         """Handle `member_rm`: delete the record of a retired member. Its key stays revoked.
 
-        :raises ConfigError: if no member matches, several do, or it is not retired
+        :raises ConfigError: if no member matches, several do, it is not retired, or its creations are
+            neither ended nor accepted
         """
         identity = await self._find(request.node)
         row = self._row(identity)
@@ -165,6 +190,12 @@ class MemberHandlers:
             raise ConfigError(
                 f"{identity.name} is a member",
                 fix=f"first run: meshfold node retire {identity.name}",
+                item=identity.name,
+            )
+        if self._control.authorship.is_marked(identity.tag) and self._creations.has_any(identity):
+            raise ConfigError(
+                f"what {identity.name} has created still gives access",
+                fix=f"`meshfold node retire {row.id}` lists it, and `meshfold node accept {row.id}` keeps it",
                 item=identity.name,
             )
         await self._control.members.forget(identity)

@@ -21,11 +21,13 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.links import LinkedSite
 from meshfold_security import IssuerCertificate
 
-__all__ = ("IssuedToken", "LinkRegistry", "RemoteVoters", "Revoked")
+__all__ = ("SITES", "TOKENS", "IssuedToken", "LinkRegistry", "RemoteVoters", "Revoked")
 
 T = TypeVar("T")
 
 PREFIX: Final = "link/"
+SITES: Final = f"{PREFIX}site/"
+TOKENS: Final = f"{PREFIX}token/"
 #: By a hash of producer and route: key epochs, each with the time in ns after which no voucher for an earlier
 #: epoch may be used.
 Revoked = dict[str, list[tuple[tuple[int, ...], int]]]
@@ -97,9 +99,7 @@ class LinkRegistry:
     @property
     def sites_version(self) -> int:
         """A version that changes whenever the record of any site changes."""
-        return max(
-            (saved.version for saved in self._log.state.snapshot(f"{PREFIX}site/").values()), default=0
-        )
+        return max((saved.version for saved in self._log.state.snapshot(SITES).values()), default=0)
 
     def site(self, name: str) -> LinkedSite | None:
         """Return a site, even if it was removed."""
@@ -108,6 +108,10 @@ class LinkRegistry:
     def sites(self) -> list[LinkedSite]:
         """Return all sites by name, including removed ones."""
         return list(self._all("site/", _SITE).values())
+
+    def token(self, token_id: str) -> IssuedToken | None:
+        """Return a token by its id in hex, even if it has expired."""
+        return self._get(f"token/{token_id}", _TOKEN)
 
     def tokens(self) -> dict[str, IssuedToken]:
         """Return the tokens by their ids in hex, including expired ones."""
@@ -140,7 +144,7 @@ class LinkRegistry:
 
         :raises VersionConflict: if it has changed since
         """
-        key = f"{PREFIX}site/{site.name}"
+        key = SITES + site.name
         saved = self._log.state.values.get(key)
         version = 0 if saved is None else saved.version
         value = _SITE.encode(site)
@@ -151,11 +155,11 @@ class LinkRegistry:
 
     async def put_token(self, token_id: str, token: IssuedToken) -> None:
         """Save a token."""
-        await self._log.put(f"{PREFIX}token/{token_id}", _TOKEN.encode(token))
+        await self._log.put(TOKENS + token_id, _TOKEN.encode(token))
 
     async def remove_token(self, token_id: str) -> None:
         """Remove a token."""
-        await self._log.delete(f"{PREFIX}token/{token_id}")
+        await self._log.delete(TOKENS + token_id)
 
     async def put_revoked(self, site: str, revoked: Revoked) -> None:
         """Save what a site has revoked."""

@@ -13,8 +13,10 @@ from typing import Final
 from meshfold_consensus.key_value_store import Index
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import ConfigError
+from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.voter.state.authorship import RETIRED_AUTHORS, AuthorshipLog, CreationId
 from meshfold_mesh.voter.state.parsing import parse_all
 from meshfold_security import Identity, tag_of
 
@@ -72,6 +74,7 @@ class MemberRegistry:
 
     def __init__(
         self,
+        clock: HybridClock,
         known_voters: KnownVoters,
         log: RaftLog,
         revoked: Callable[[], frozenset[bytes]],
@@ -81,6 +84,7 @@ class MemberRegistry:
         self._revoked = revoked
         self._noting = asyncio.Lock()
         log.state.add_index(_BY_NAME)
+        self.authorship = AuthorshipLog(log, clock, self.member_for, self.is_retired)
 
     async def all(self) -> list[Identity]:
         """Every member that was not removed, including retired ones.
@@ -140,11 +144,12 @@ class MemberRegistry:
     def _holds(self, identity: Identity, name: str) -> bool:
         return identity.name == name and not self.is_retired(identity.node_pub)
 
-    async def record(self, identity: Identity) -> None:
+    async def record(self, identity: Identity, token: CreationId | None = None) -> None:
         """Write the identity of a member, if it is new and its key is not revoked.
 
         Call it after `PolicyStore.lead`.
 
+        :param token: the join token that admits it
         :raises ConfigError: if another member has its name or its tag
         :raises NotLeader, NoQuorum: if it could not be logged
         """
@@ -154,7 +159,11 @@ class MemberRegistry:
             if (known is not None and known.value == identity.raw) or self.is_retired(identity.node_pub):
                 return
             self.check_free(identity.name, identity.node_pub)
-            await self._log.put(key, identity.raw)
+            if known is None:
+                async with self.authorship.admitting(CreationId("member", identity.tag.hex()), token):
+                    await self._log.put(key, identity.raw)
+            else:
+                await self._log.put(key, identity.raw)
 
     async def confirm_nothing_unsent(self, retired: Identity) -> None:
         """Record that a retired node has no unsent events. Raises the control log's errors."""
@@ -163,7 +172,7 @@ class MemberRegistry:
     async def forget(self, member: Identity) -> None:
         """Delete what the log has of a retired member, except its name. Raises the control log's errors."""
         await self._log.put(f"{_REMOVED}{member.name}/{member.tag.hex()}", b"")
-        for prefix in (LIVES, RESTORED, SEEN, LEVELS, EXPECTED, GATEWAYS, PREFIX):
+        for prefix in (LIVES, RESTORED, SEEN, LEVELS, EXPECTED, GATEWAYS, RETIRED_AUTHORS, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
     def _has_collision(self, node_pub: bytes) -> bool:

@@ -74,6 +74,10 @@ RECORD_KINDS: Final = {
     "invite/": RecordKind(Payer.ADMINISTRATOR, "one for each join token"),
     "invite-use/": RecordKind(Payer.PARENT, "the uses that a join token allows"),
     "bearer-token/": RecordKind(Payer.ADMINISTRATOR, "one for each bearer token"),
+    "authorship/": RecordKind(
+        Payer.PARENT, "one for each token, temporary grant, site, member and administrator"
+    ),
+    "retired-author/": _OF_MEMBER,
     "link/site/": RecordKind(Payer.ADMINISTRATOR, "one for each site that it has invited or joined"),
     "link/token/": RecordKind(Payer.ADMINISTRATOR, "one for each token of a link"),
     "link/voters/": RecordKind(Payer.PARENT, "one for each site"),

@@ -133,14 +133,26 @@ class Controller:
             all_alive &= sum(row.alive for row in ours) == len(pods)
             gone |= gone_members(ours, pods, claims)
         self._gone = {member: self._gone.get(member, now) for member in gone}
-        for member, since in self._gone.items():
-            if now - since >= GONE_S:
-                pod.run("node", "retire", member)
-                log.info(
-                    "retired %s, because its folder is gone",
-                    pod.read(RecordedMember, "node", "rm", member).name,
-                )
+        for row in members:
+            if row.id in gone and now - self._gone[row.id] >= GONE_S:
+                _remove(pod, row)
         return all_alive and not gone
+
+
+def _remove(pod: VoterPod, member: RecordedMember) -> None:
+    """Retire and remove a member whose folder is gone.
+
+    What it has created is kept. If an operator has retired it, it may be stolen, so the operator decides.
+    """
+    if not member.retired:
+        pod.run("node", "retire", member.id)
+        pod.run("node", "accept", member.id)
+    try:
+        pod.run("node", "rm", member.id)
+    except ConfigError as error:
+        log.warning("%s is retired, but not removed: %s", member.name, error)
+    else:
+        log.info("retired %s, because its folder is gone", member.name)
 
 
 def _worker_objects(pod: VoterPod) -> dict[str, _WorkerObjects]:
