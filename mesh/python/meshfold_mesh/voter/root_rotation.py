@@ -35,9 +35,9 @@ from meshfold_mesh.voter.grants.broker_key_rotation import ROTATION_KEY, write_c
 from meshfold_mesh.voter.grants.former_issuers import COPIES
 from meshfold_mesh.voter.raft.transport import raft_id
 from meshfold_mesh.voter.rebuild import StoppedVoter, next_policy, rewrite, stopped_voter
-from meshfold_mesh.voter.state.authorship import recorded_ms
+from meshfold_mesh.voter.state.authorship import CreationId, created_ms
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
-from meshfold_mesh.voter.state.link_registry import sites_with_next_key, without_link_tokens
+from meshfold_mesh.voter.state.link_registry import TOKENS, sites_with_next_key
 from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
 from meshfold_mesh.voter.state.member_registry import RETIRED, UNAPPROVED
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE
@@ -164,7 +164,8 @@ def _plan(context: Context, old: StoppedVoter, since_ms: int, retire: Collection
         if member_of(member.name) in exposed or is_operator(member.name):
             plan.retired.append(member)
         elif member_of(member.name) == member.name and (
-            (recorded_ms(old.state, "member", member.tag.hex()) or member.not_before_ms) >= since_ms
+            (created_ms(old.state, CreationId("member", member.tag.hex())) or member.not_before_ms)
+            >= since_ms
             # Such a node often runs from the folder of a voter, and gets the keys of the links.
             or member.name.startswith(LINK_PREFIX)
         ):
@@ -198,7 +199,7 @@ def _write_voter(
     changes: dict[str, bytes | None] = {
         **_copied_grants(old.state, issuer, frozenset(retired).union(*(own.revoked for own in old.policies))),
         **sites_with_next_key(old.state, key_id),
-        **without_link_tokens(old.state),
+        **dict.fromkeys(old.state.snapshot(TOKENS)),
         **{UNAPPROVED + member.tag.hex(): b"" for member in plan.unapproved},
         ROTATION_KEY: None,
     }
