@@ -21,7 +21,7 @@ from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.transport import Login, NatsTransport
-from meshfold_mesh.transport.broker import Permissions, mint_user, public_key
+from meshfold_mesh.transport.broker.jwt import Permissions, mint_user, public_key
 from meshfold_mesh.voter.links.link_handlers import card_of
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_security import Capability, Identity, Issuer, KeyStore, NodeKeys, voters_hash

@@ -37,13 +37,14 @@ class Accounts:
 
     def __init__(self, accounts: BrokerAccounts) -> None:
         self._operator = read_claims(accounts.operator_jwt, "operator")
+        self._is_strict = self._operator.nats.strict_signing_key_usage
         self.mesh = Account(self._read(accounts.account_jwt))
         self.system = Account(self._read(accounts.system_jwt)) if accounts.system_jwt else None
         self._by_key = {account.claims.key: account for account in (self.mesh, self.system) if account}
 
     def _read(self, jwt: str) -> Claims:
         claims = read_claims(jwt, "account")
-        if not self._operator.trusts(claims.issuer, self._operator):
+        if not self._operator.trusts(claims.issuer, is_strict=self._is_strict):
             raise ValueError("account validation failed")
         return claims
 
@@ -54,7 +55,7 @@ class Accounts:
         """
         login = read_claims(jwt, "user")
         account = self._by_key.get(login.nats.issuer_account or login.issuer)
-        if account is None or not account.claims.trusts(login.issuer, self._operator):
+        if account is None or not account.claims.trusts(login.issuer, is_strict=self._is_strict):
             raise ValueError("no account has signed the login")
         if 0 < login.expires_s < int(time.time()):
             raise ValueError("the login has expired")

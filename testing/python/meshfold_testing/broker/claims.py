@@ -70,9 +70,9 @@ class Claims(msgspec.Struct, frozen=True):
     #: 0 is never
     expires_s: int = msgspec.field(default=0, name="exp")
 
-    def trusts(self, signer: str, operator: Claims) -> bool:
-        """Whether a key may sign for this operator or account."""
-        is_own = signer == self.key and not operator.nats.strict_signing_key_usage
+    def trusts(self, signer: str, *, is_strict: bool = False) -> bool:
+        """Whether a key may sign for this operator or account. With `is_strict`, its own key may not."""
+        is_own = signer == self.key and not is_strict
         return is_own or signer in self.nats.signing_keys or self._scope(signer) is not None
 
     def _scope(self, signer: str) -> _Template | None:
