@@ -257,7 +257,8 @@ class _Run:
         plan = self._plan
         if plan.driver == "link":
             self._field = await self._mesh.add_site(FIELD, rules=_rules(plan), grace=GRACE)
-            await self._mesh.link(self._field, back=["*/meter/*", "shared/results/*"])
+            back = ["*/meter/*", "shared/results/*"]
+            await self._mesh.link(self._field, back=back, options='offline_max = "8d"')
         if plan.loss == "dead letter":
             self._mesh.allow_failures("out of range")
         has_source = plan.layout == "source"
