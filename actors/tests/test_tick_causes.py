@@ -9,7 +9,7 @@ import pytest
 from meshfold.actors import Actor, In, Network, Out, Tick
 from meshfold.core import Event, Graph, LazyPayloadSource, Schema, route
 
-TABLES = route("lab", "scale", "tables", schema=Schema.bytes())
+TABLES = route("lab", "scale", "tables", schema=Schema.bytes(), lazy_bytes=2**24)
 
 
 class Calibrate(Actor):

@@ -12,7 +12,9 @@ from meshfold.core.errors import PayloadGone
 from meshfold_core.operators.stage import Stage
 from meshfold_native import publish_reference, push_events
 
-RAW, MIDDLE, OUT = (mf.route(f"camera/front/{name}", bytes) for name in ("raw", "middle", "out"))
+RAW, MIDDLE, OUT = (
+    mf.route(f"camera/front/{name}", bytes, lazy_bytes=2**24) for name in ("raw", "middle", "out")
+)
 GATE = mf.route("camera/front/gate", bool)
 QUEUE = {"capacity": 3, "bytes_max": 99, "overflow": "drop_oldest"}
 OPERATORS: dict[str, Callable[[mf.Graph], object]] = {

@@ -13,8 +13,8 @@ from meshfold.core.errors import PayloadDamaged, PayloadGone, TooLarge
 from meshfold_core.payloads.chunks import CHUNK_BYTES
 from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 
-SCANS = route("rover", "lidar", "scans", schema=Schema.bytes())
-OTHER = route("rover", "lidar", "other", schema=Schema.bytes())
+SCANS = route("rover", "lidar", "scans", schema=Schema.bytes(), lazy_bytes=2**24)
+OTHER = route("rover", "lidar", "other", schema=Schema.bytes(), lazy_bytes=2**24)
 DATA = random.Random(1).randbytes(3 * CHUNK_BYTES + 17)
 
 

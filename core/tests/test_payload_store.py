@@ -14,7 +14,7 @@ from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, index_
 from meshfold_core.payloads.sources import chunks_of
 from meshfold_core.payloads.store import PayloadStore
 
-FRAMES = mf.route("camera/front/frames", bytes)
+FRAMES = mf.route("camera/front/frames", bytes, lazy_bytes=2**24)
 STORE_BYTES = 100_000
 
 
@@ -59,7 +59,9 @@ def test_a_value_that_cannot_be_stored_is_not_published(tmp_path: Path) -> None:
     with pytest.raises(TooLarge, match="store_bytes"):
         graph.payloads.publish_value(FRAMES, bytes(STORE_BYTES))
     with pytest.raises(WiringError, match="not encrypted"):
-        graph.payloads.publish_value(mf.route("camera/front/faces", bytes, shreddable=True), b"pixels")
+        graph.payloads.publish_value(
+            mf.route("camera/front/faces", bytes, shreddable=True, lazy_bytes=2**24), b"pixels"
+        )
     assert graph.flow.published(FRAMES) == 0
 
 

@@ -27,7 +27,7 @@ from meshfold_core.operators.checkpoint import restore_checkpoint, save_checkpoi
 from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 from meshfold_native import push_events
 
-CLOUD = route("lidar-1", "scan", "cloud", schema=Schema.str(), layer="bulk")
+CLOUD = route("lidar-1", "scan", "cloud", schema=Schema.str(), layer="bulk", lazy_bytes=2**24)
 NUMBERS = route("lidar-1", "scan", "numbers", schema=Schema.int())
 OUT = route("lidar-1", "scan", "out", schema=Schema.int())
 ASK = route("lidar-1", "scan", "ask", schema=Schema.bool())

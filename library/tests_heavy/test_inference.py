@@ -21,7 +21,7 @@ from meshfold.core.errors import EffectDenied, SchemaMismatch, WiringError
 from meshfold.library import Box, Boxes, Image
 from meshfold_library.inference.model import Model
 
-MODELS = route("lab", "sorter", "models", schema=Schema.bytes())
+MODELS = route("lab", "sorter", "models", schema=Schema.bytes(), lazy_bytes=2**28)
 ROW = numpy.array([[1, 2, 3]], "float32")
 
 

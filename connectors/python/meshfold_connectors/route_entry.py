@@ -42,6 +42,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     compress: bool | None = None
     local: bool = False
     max_age: str | float | None = None
+    lazy_bytes: int | None = None
 
     def route(self) -> Route[Any]:
         """Raises `WiringError` or `SchemaMismatch` if it is not valid."""
@@ -57,6 +58,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
             compress=self.compress,
             local=self.local,
             max_age=self.max_age,
+            lazy_bytes=self.lazy_bytes,
         )
         if is_remote:
             declared = declared.at_site(site)

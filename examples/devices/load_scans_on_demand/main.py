@@ -4,7 +4,7 @@ import meshfold as mf
 from meshfold.core import LazyPayloadSource
 from meshfold.core.errors import PayloadGone
 
-scans = mf.route("lidar-1/scan/points", bytes)
+scans = mf.route("lidar-1/scan/points", bytes, lazy_bytes=1_000_000)
 graph = mf.Graph()
 reads: list[int] = []
 

@@ -6,7 +6,7 @@ import meshfold as mf
 from meshfold.actors import Actor, Effects, In, Network, Out, Tick, template
 from meshfold.library import Image, Motion
 
-frames = mf.route("gate/camera/frames", Image, retention="7d")
+frames = mf.route("gate/camera/frames", Image, retention="7d", lazy_bytes=32 * 1024**2)
 
 
 class Announce(Actor):

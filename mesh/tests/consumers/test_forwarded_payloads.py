@@ -16,7 +16,9 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("options", [{}, {"retention": "1d"}], ids=["live", "consumer"])
 async def test_a_payload_passes_a_pipeline(simulated_mesh: SimulatedMesh, options: dict[str, Any]) -> None:
-    raw, slow = (mf.route(f"plant/camera/{name}", bytes, **options) for name in ("raw", "slow"))
+    raw, slow = (
+        mf.route(f"plant/camera/{name}", bytes, lazy_bytes=100, **options) for name in ("raw", "slow")
+    )
     plant = await Plant.start(simulated_mesh)
     _, panel = await plant.workers(
         lambda node: node.pipe(raw).throttle("1s").into(slow), lambda node: node.bridge.read(slow)

@@ -16,7 +16,7 @@ from meshfold.testing import SimulatedMesh
 
 pytestmark = pytest.mark.slow
 
-FRAMES = mf.route("{camera}/camera/frames", bytes, retention="1d")
+FRAMES = mf.route("{camera}/camera/frames", bytes, retention="1d", lazy_bytes=100)
 SEEN = mf.route("office/camera/seen", str, retention="1d")
 RULES = """
 [roles.camera]

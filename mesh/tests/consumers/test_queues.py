@@ -146,7 +146,7 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
 
 
 async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> None:
-    scans = route("hub", "in", "scans", schema=Schema.bytes(), retention="7d")
+    scans = route("hub", "in", "scans", schema=Schema.bytes(), retention="7d", lazy_bytes=2**24)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.bridge.share(scans)
         hub.bridge.graph.payloads.publish(scans, LazyPayloadSource(lambda: bytes(1_000_000)))

@@ -501,8 +501,9 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
 
 async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:
     (folder / "file").write_bytes(b"scan")
-    owner.bridge.share(BLOBS)
-    event = owner.bridge.graph.payloads.publish_file(BLOBS, folder / "file")
+    scans = BLOBS.with_options(lazy_bytes=4)
+    owner.bridge.share(scans)
+    event = owner.bridge.graph.payloads.publish_file(scans, folder / "file")
     await owner.bridge.store_payload(event, WAIT_S)
     owner.bridge.graph.payloads.evict(event)
     assert (await reader.bridge.graph.payloads.aopen(event)).value == b"scan"

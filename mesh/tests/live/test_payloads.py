@@ -43,9 +43,9 @@ from meshfold_security import Identity
 
 pytestmark = pytest.mark.slow
 
-SCANS = route("edge", "lidar", "scans", schema=Schema.bytes())
+SCANS = route("edge", "lidar", "scans", schema=Schema.bytes(), lazy_bytes=2**24)
 STORED_SCANS = SCANS.with_options(retention="7d")
-RELAYED = route("hub", "lidar", "scans", schema=Schema.bytes())
+RELAYED = route("hub", "lidar", "scans", schema=Schema.bytes(), lazy_bytes=2**24)
 DATA = random.Random(1).randbytes(2 * CHUNK_BYTES + 17)
 
 
@@ -308,7 +308,9 @@ async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_erro
 async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
     mesh: LocalMesh, file: Path
 ) -> None:
-    r = route("edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True, retention="7d")
+    r = route(
+        "edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True, retention="7d", lazy_bytes=2**24
+    )
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         small = edge.bridge.graph.payloads.publish_file(SCANS, file)
         with pytest.raises(WiringError, match="does not store"):

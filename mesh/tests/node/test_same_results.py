@@ -88,7 +88,7 @@ class Case:
 
     def routes(self, place: str, retention: str | None = "7d") -> Routes:
         return Routes(
-            mf.route(f"sensor/{place}/left", self.input_type, retention=retention),
+            mf.route(f"sensor/{place}/left", self.input_type, retention=retention, lazy_bytes=8),
             mf.route(f"sensor/{place}/right", self.input_type, retention=retention),
             lambda name: mf.route(f"worker/{place}/{name}", int, retention=retention),
         )

@@ -28,7 +28,7 @@ STOP = mf.call("press/control/stop", int, str)
 RESET = mf.call("press/private/reset", int, str)
 SPEED = WriteBinding.logical("press", "control", "speed", schema=mf.Schema.int())
 STROKES = mf.route("press/ram/strokes", int, retention="7d")
-PICTURES = mf.route("press/camera/picture", bytes, retention="7d", layer="bulk")
+PICTURES = mf.route("press/camera/picture", bytes, retention="7d", layer="bulk", lazy_bytes=2**24)
 
 
 async def edge_of(centre: SimulatedMesh, options: str = "") -> SimulatedMesh:
@@ -83,7 +83,7 @@ async def test_requests_to_a_site_without_a_direct_link_are_rejected_at_once(
     await centre.link(far, routes=[">@edge"])
     await far.apply(f'{rules}[links.{centre.name}]\norigins = {{ edge = "{row["fingerprint"]}" }}')
     events: list[Event[bytes]] = []
-    pictures = mf.route("press/camera/still", bytes, retention="7d")
+    pictures = mf.route("press/camera/still", bytes, retention="7d", lazy_bytes=2**24)
     office.bridge.graph.observe(pictures.at_site("edge"), events.append)
     office.bridge.read(pictures.at_site("edge"))
     press = await edge.start("press")

@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Awaitable, Generator
+from functools import partial
 from random import Random
 from typing import Any, Final
 from unittest.mock import patch
@@ -25,6 +26,7 @@ from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_mesh.durable import entry
 from meshfold_mesh.durable.entry import EntryHeader, ProducerId, Sections
 from meshfold_mesh.durable.position import ProducerPosition
+from meshfold_mesh.live.payloads.server import PayloadServer
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.introduced import introduce
 from meshfold_mesh.protocol.call import Call
@@ -38,18 +40,21 @@ from meshfold_mesh.protocol.consumers import (
     RegisterTask,
     SubmitCommand,
 )
+from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.producer_groups import DURABLE_JOIN_GROUP, JoinGroup
 from meshfold_mesh.protocol.retirements import RETIREMENTS
 from meshfold_mesh.protocol.route_statements import ROUTE_STATEMENT
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.messages import MESSAGES
 from meshfold_native import set_batch_origins
-from meshfold_security import Sealer
+from meshfold_security import Identity, Sealer
 from meshfold_testing.invariants import InvariantChecker
 from meshfold_testing.machine.scheduler import current
+from testing.tests.attack.payloads import HostilePayloads
 from testing.tests.attack.plant import (
     CENTRE,
     CONSUMERS,
+    CURVE,
     LEVEL,
     LINE,
     LITRES,
@@ -104,6 +109,7 @@ class Attacker:
         self._reports = Reports(self._dice, self._records)
         #: by the name of the call, or of the kind of frame or of entry in a report
         self.sent = Counter[str]()
+        self._payloads = HostilePayloads(Random(f"payloads {kind} {seed}"), self.sent)
         self._floods = seed % FLOOD_SEEDS == 0 and kind != "runner"
         self._is_lying = False
         self._accepted: dict[str, Call[Any, Any]] = {}
@@ -133,6 +139,12 @@ class Attacker:
             if link.our_name == SHIP:
                 self._links.append(link)
 
+        answer = PayloadServer._answer
+
+        async def serve(server: PayloadServer, sender: Identity, query: ChunkQuery) -> ChunkPart:
+            honestly = partial(answer, server, sender, query)
+            return await (self._payloads.serve(honestly) if server._me.name == THIEF else honestly())
+
         register = InvariantChecker._register
 
         def register_honest(checker: InvariantChecker, instance: HasInvariants) -> None:
@@ -151,6 +163,7 @@ class Attacker:
         with (
             patch.multiple(Sealer, seal_box=box, seal_members=members),
             patch.object(InvariantChecker, "_register", register_honest),
+            patch.object(PayloadServer, "_answer", serve),
             patch.object(SiteLink, "__init__", link),
             patch.object(VersionedCodec, "encode", encoding),
             patch.object(Codec, "encode", encoding),
@@ -170,6 +183,7 @@ class Attacker:
 
             await node.publish(OUTPUTS[SHARED_LINE], 1)
 
+        node.bridge.share(CURVE.of(THIEF))
         while not stop.is_set():
             for route in (OWN_INPUT, LITRES.of(THIEF), LEVEL.of(THIEF), PULSE.of(THIEF)):
                 with contextlib.suppress(MeshfoldError):
@@ -192,7 +206,10 @@ class Attacker:
                 if not own.is_running(THIEF):
                     own.launch(THIEF)
             else:
-                steps: list[Awaitable[None]] = [node._reply(self._store_frames(node))]
+                steps: list[Awaitable[None]] = [
+                    node._reply(self._payloads.publish(node)),
+                    node._reply(self._store_frames(node)),
+                ]
                 if self._kind == "runner":
                     steps += (node._reply(self._act_as_task(node, consumer)) for consumer in OUTPUTS)
                 if self._kind == "site":

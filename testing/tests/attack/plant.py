@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import meshfold as mf
 from mesh.tests.support.node_parts import control_of
+from meshfold.core import PayloadPolicy
 from meshfold.testing import SimulatedMesh
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_mesh.protocol.consumers import CONSUMER_LIST, ListTasks
@@ -26,11 +27,14 @@ SHARED_LINE: Final = f"{THIEF}-relay"
 #: The site of the meters if the attacker is another site.
 FIELD: Final = "field"
 CONSUMERS: Final = ("own-sums", "shared-totals", "running-sums", "recorder")
+#: The handler of the lazy payloads.
+PLOTTER: Final = "plotter"
 WIDTH_S: Final = 4
 
 LITRES: Final = mf.route("{meter}/flow/litres", int, retention="30d")
 LEVEL: Final = mf.route("{meter}/tank/level", int, latest=True)
 PULSE: Final = mf.route("{meter}/flow/pulse", int)
+CURVE: Final = mf.route("{meter}/flow/curve", str, retention="30d", lazy_bytes=100)
 SUMS: Final = mf.route("centre/flow/sums", int, retention="30d")
 TOTALS: Final = mf.route("centre/flow/totals", int, retention="30d")
 RUNNING: Final = mf.route("centre/flow/running", int, retention="30d")
@@ -71,6 +75,7 @@ class Plant:
         self._field = field
         self._litres = LITRES if field is mesh else LITRES.at_site("*")
         self._level = LEVEL if field is mesh else LEVEL.at_site("*")
+        self._curve = CURVE if field is mesh else CURVE.at_site("*")
         self._seen = defaultdict[str, set[tuple[str | None, int]]](set)
         #: the start of a window, in the time of the mesh
         self._start_s = self._start_ns = 0
@@ -98,6 +103,8 @@ class Plant:
                 assert meter is not None, f"{name} has ended"
                 for route in (LITRES, LEVEL, PULSE):
                     await meter.publish(route.of(name), time_s)
+                meter.bridge.share(CURVE.of(name))
+                meter.bridge.graph.payloads.publish_value(CURVE.of(name), f"{name} {time_s}")
 
     async def restart(self) -> None:
         for name in ("hub", CENTRE) if self._field is self.mesh else ("hub", "link-1", CENTRE):
@@ -122,6 +129,15 @@ class Plant:
         @node.on(litres, name="recorder")
         async def record(event: mf.Event[int]) -> None:
             self._note("handler", event)
+
+        # A run is shorter than the default timeout.
+        node.bridge.graph.payloads.configure(self._curve, PayloadPolicy(timeout=2))
+
+        @node.on(self._curve, name=PLOTTER)
+        async def plot(curve: str) -> None:
+            name, _, time_s = curve.partition(" ")
+            if name in METERS:
+                self._seen["payloads"].add((name, int(time_s)))
 
         @node.serve(DOUBLE)
         async def double(number: int) -> int:
@@ -148,6 +164,8 @@ class Plant:
         centre = self.mesh.node(CENTRE)
         assert centre is not None, "the centre has ended"
         results: Results = {reader: sorted(seen) for reader, seen in self._seen.items()}
+        # An earlier payload becomes a dead letter if its turn comes while its meter restarts.
+        results["payloads"] = [seen for seen in results.get("payloads", ()) if seen[1] >= retired_s]
         for route in (self._litres, SUMS, RUNNING):
             results[route.text] = sorted(
                 (event.device, self._window(event), event.value, event.provisional, _losses(event))

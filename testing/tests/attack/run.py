@@ -13,6 +13,7 @@ from testing.tests.attack.plant import (
     CENTRE,
     FIELD,
     METERS,
+    PLOTTER,
     RELAY,
     RULES,
     SHARED_LINE,
@@ -49,10 +50,14 @@ def run(sender: str, seed: int, *, attacks: bool = True) -> Outcome:
         mesh.allow_failures(rf"\A{RELAY}: .*{SHARED_LINE}")
         # The sums of the attacker's own keys.
         mesh.allow_failures("has raised an integer beyond 64 bits")
+        mesh.allow_failures(rf"\A{CENTRE}: .*{PLOTTER}")
         own = field = mesh
         if sender == "site":
             field, own = [await mesh.add_site(name) for name in (FIELD, SHIP)]
-            await mesh.link(field, own, routes=["centre/flow/sums"], back=["*/flow/litres", "*/tank/level"])
+            back = ["*/flow/litres", "*/flow/curve", "*/tank/level"]
+            await mesh.link(
+                field, own, routes=["centre/flow/sums"], back=back, options='payloads = ["*/flow/curve"]'
+            )
         plant = Plant(mesh, field)
         await plant.start()
         if sender == "runner":

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from meshfold_core.model.registry import FrameKind
+from testing.tests.attack.payloads import SERVED
 from testing.tests.attack.records import Records
 from testing.tests.attack.reports import Reports, kinds_of_news
 from testing.tests.attack.run import COMMAND, SENDERS, differences, run
@@ -26,7 +27,7 @@ def check(sender: str, seed: int) -> None:
         kinds = [f"site {name.split('.')[1]}" for name in names]
     else:
         kinds = [*(call.name for call in declared_calls()), *(kind.name for kind in FrameKind)]
-    assert not {*kinds, *kinds_of_news()} - set(sent)
+    assert not {*kinds, *kinds_of_news(), SERVED} - set(sent)
 
 
 # The seed 3 has a device as the attacker, and a seed that has failed before has a runner.

@@ -216,13 +216,13 @@ class LocalStep(ActorStep):
         return self.stopping
 
     def fetch_payload(self, event: Event[Any]) -> bytes:
-        from meshfold_core.payloads.payloads import fetch_input
+        from meshfold_core.payloads.payloads import fetch_input, fetch_valid
 
         payloads = cast("Graph", self.graph).payloads
         if self.has_thread or not self.queued or hooks_of(self.graph) is None:
             return fetch_input(payloads, event)
         if self.fetches is None:
-            self.fetches = BackgroundFetches(lambda lazy: payloads.open(lazy).data, len(self._names(In)))
+            self.fetches = BackgroundFetches(lambda lazy: fetch_valid(payloads, lazy), len(self._names(In)))
         return self.fetches.get(event)
 
     def send(self, tick: Tick[Any], result: tuple[int, bytes, str | None], timeout: float | None) -> None:

@@ -79,6 +79,7 @@ class RouteEntry(_Base, frozen=True):
     shreddable: bool = False
     retention: RetentionEntry | None = None
     taints: list[str] | None = None
+    lazy_bytes: int | None = None
 
 
 class StageEntry(_Base, frozen=True):

@@ -192,6 +192,7 @@ class Plan:
         if known is None:
             secrecy: Any = entry.secrecy
             known = Route(parsed, Schema.from_descriptor(entry.schema), secrecy, entry.shreddable)
+            known = known.with_options(lazy_bytes=entry.lazy_bytes)
             declare(graph, known)
         before = retention_of(graph, known)
         if entry.taints is not None:

@@ -96,6 +96,7 @@ def write_manifest(features: Features) -> Manifest:
                 r.shreddable,
                 _retention(graph, r),
                 _bound(graph, r),
+                r.lazy_bytes,
             )
             for r in graph.routes()
         ],

@@ -14,7 +14,7 @@ import msgspec
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.durations import DurationField, to_seconds
-from meshfold_core.errors import PayloadDamaged, PayloadGone, TransportTimeout, WiringError
+from meshfold_core.errors import MeshfoldError, PayloadDamaged, PayloadGone, WiringError
 from meshfold_core.model.clocks import SystemClock
 
 __all__ = (
@@ -28,6 +28,7 @@ __all__ = (
     "Stop",
     "chain",
     "is_unfetched",
+    "mark_unfetched",
     "plain_retry",
 )
 
@@ -230,7 +231,16 @@ class Escalation:
 
 
 def is_unfetched(error: BaseException | None) -> bool:
-    """Return whether a lazy payload is gone, or the wait for it has ended. No policy retries that."""
-    if isinstance(error, TransportTimeout):
-        return error.fields.get("because") == "payload"
-    return isinstance(error, PayloadGone | PayloadDamaged)
+    """Return whether a lazy payload is gone, invalid or too late. No policy retries that."""
+    return isinstance(error, PayloadGone | PayloadDamaged) or (
+        isinstance(error, MeshfoldError) and error.fields.get("because") == "payload"
+    )
+
+
+def mark_unfetched(error: MeshfoldError) -> MeshfoldError:
+    """Make `is_unfetched` true for an error that the producer of a payload has caused, and return it.
+
+    Otherwise a producer could delay a consumer by its retries, and fill its dead letters.
+    """
+    error.fields["because"] = "payload"
+    return error

@@ -18,6 +18,7 @@ from meshfold_core.schema import Schema
 from meshfold_native import RouteBase
 
 __all__ = (
+    "LAZY_BYTES_MAX",
     "UNBOUNDED_NS",
     "Route",
     "Secrecy",
@@ -34,6 +35,8 @@ U = TypeVar("U")
 Secrecy = Literal["sealed", "group", "none"]
 #: The `max_age` of events that can be arbitrarily old.
 UNBOUNDED_NS: Final = 2**63 - 1
+#: The largest `lazy_bytes`.
+LAZY_BYTES_MAX: Final = 256 * 1024**3
 _RETENTION_S_MAX: Final = 366 * 86_400
 _LINGER_S_MAX: Final = 3600
 _RETENTION_BYTES: Final = range(2**20, 2**50 + 1)
@@ -51,6 +54,7 @@ class _Declared(NamedTuple):
     compress: bool | None = None
     local: bool = False
     max_age: str | None = None
+    lazy_bytes: int | None = None
 
 
 _LIVE: Final = _Declared()
@@ -65,6 +69,7 @@ class _StorageOptions(TypedDict, total=False):
     compress: bool | None
     local: bool
     max_age: Duration | None
+    lazy_bytes: int | None
 
 
 class Route(RouteBase, Generic[T]):
@@ -151,6 +156,11 @@ class Route(RouteBase, Generic[T]):
         return self._declared.max_age
 
     @property
+    def lazy_bytes(self) -> int | None:
+        """The size of the largest lazy payload in bytes, or None if the route has no lazy payloads."""
+        return self._declared.lazy_bytes
+
+    @property
     def is_durable(self) -> bool:
         """Whether the mesh stores the route: it has `retention` or `latest`, or belongs to a remote site."""
         return self.retention is not None or self.latest or self.addr.site is not None
@@ -216,8 +226,8 @@ class Route(RouteBase, Generic[T]):
     def at_site(self, site: str) -> Route[T]:
         """Return the route through which this site reads the same route of a remote site.
 
-        You read it like any durable route, and it has the same schema, `latest` and retention. `Event.site`
-        holds the name of the site.
+        You read it like any durable route, and it has the same schema, `latest`, `lazy_bytes` and retention.
+        `Event.site` holds the name of the site.
 
         >>> fuel = route("engine/fuel/used", float, retention="30d")
         >>> fuel.at_site("oslo")
@@ -231,7 +241,13 @@ class Route(RouteBase, Generic[T]):
         """
         if self.local:
             raise WiringError(f"{self.text} is local, so no other site can read it", item="site")
-        declared = _Declared(self.retention, self.retention_bytes, self.retention_events, self.latest)
+        declared = _Declared(
+            self.retention,
+            self.retention_bytes,
+            self.retention_events,
+            self.latest,
+            lazy_bytes=self.lazy_bytes,
+        )
         return Route(self.addr.at_site(site), self.schema, self.secrecy, False, declared)
 
     def at(self, address: Address) -> Route[T]:
@@ -242,7 +258,7 @@ class Route(RouteBase, Generic[T]):
         """Return a copy of this route with different storage options.
 
         The options are `retention`, `retention_bytes`, `retention_events`, `latest`, `linger`, `compress`,
-        `local` and `max_age`.
+        `local`, `max_age` and `lazy_bytes`.
 
         >>> Route.parse("shop/sales/cents", Schema.int()).with_options(retention="7d").is_durable
         True
@@ -335,6 +351,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     compress: bool | None = None,
     local: bool = False,
     max_age: Duration | None = None,
+    lazy_bytes: int | None = None,
     plane: str = "read",
     layer: str = "logical",
     variant: str = "meta",
@@ -378,6 +395,8 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         Windows and timers then follow the producer's clock by that much, also while it is quiet. An older
         event is still stored, but may be late. By default only later events close windows, and timers fire
         early. With `"unbounded"`, timers wait for later events, too
+    :param lazy_bytes: allow lazy payloads of up to this size, at most 256 GiB. Producers and readers both
+        need this option. For a reader without it, an event with a lazy payload is an invalid value
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
@@ -397,7 +416,15 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     check_choice("secrecy", secrecy, get_args(Secrecy))
     address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
     declared = _validate(
-        retention, retention_bytes, retention_events, latest, linger, compress, local, max_age=max_age
+        retention,
+        retention_bytes,
+        retention_events,
+        latest,
+        linger,
+        compress,
+        local,
+        max_age=max_age,
+        lazy_bytes=lazy_bytes,
     )
     made = Route(address, as_schema(schema), secrecy, shreddable, declared)
     return made if site is None else made.at_site(site)
@@ -413,6 +440,7 @@ def _validate(
     local: bool,
     *,
     max_age: Duration | None,
+    lazy_bytes: int | None,
 ) -> _Declared:
     for name, flag in (
         ("latest", latest),
@@ -424,6 +452,7 @@ def _validate(
     for name, limit, valid in (
         ("retention_bytes", retention_bytes, _RETENTION_BYTES),
         ("retention_events", retention_events, _RETENTION_EVENTS),
+        ("lazy_bytes", lazy_bytes, range(1, LAZY_BYTES_MAX + 1)),
     ):
         if limit is not None and (type(limit) is not int or limit not in valid):
             fix = f"use a whole number from {valid.start} to {valid[-1]}"
@@ -446,7 +475,7 @@ def _validate(
                 )
     limits = _retention_text(retention), retention_bytes, retention_events
     return _Declared(
-        *limits, latest, _linger_text(linger), compress, local, _max_age_text(max_age, retention)
+        *limits, latest, _linger_text(linger), compress, local, _max_age_text(max_age, retention), lazy_bytes
     )
 
 

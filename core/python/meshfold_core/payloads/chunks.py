@@ -14,22 +14,21 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshfold_core.errors import PayloadDamaged
+from meshfold_core.model.route import LAZY_BYTES_MAX
 
 __all__ = (
     "CHUNK_BYTES",
     "INDEX",
     "INDEX_BYTES_MAX",
-    "PAYLOAD_BYTES_MAX",
     "ChunkIndex",
     "Fetch",
     "index_bytes",
 )
 
 CHUNK_BYTES: Final = 512 * 1024
-PAYLOAD_BYTES_MAX: Final = 256 * 1024**3
 _HEAD: Final = struct.Struct(">Q16s")
 _HASH_BYTES: Final = 32
-INDEX_BYTES_MAX: Final = _HEAD.size + PAYLOAD_BYTES_MAX // CHUNK_BYTES * _HASH_BYTES
+INDEX_BYTES_MAX: Final = _HEAD.size + LAZY_BYTES_MAX // CHUNK_BYTES * _HASH_BYTES
 #: The number by which the index is fetched. Chunks have the numbers from 0.
 INDEX: Final = -1
 

@@ -16,17 +16,19 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack, get_args
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, get_args
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.durations import Duration, fields_to_seconds, to_seconds
-from meshfold_core.errors import PayloadDamaged, PayloadGone, WiringError, WouldBlock
+from meshfold_core.errors import DecodeError, PayloadDamaged, PayloadGone, WiringError, WouldBlock
 from meshfold_core.model.arguments import check_choice, check_size
 from meshfold_core.model.event import Event
+from meshfold_core.model.failure_policy import mark_unfetched
 from meshfold_core.model.route import Route
 from meshfold_core.payloads.cache import SharedFetch
 from meshfold_core.payloads.chunk_cache import ChunkCache
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, ChunkIndex, Fetch
+from meshfold_core.payloads.declared_size import check_declared_size
 from meshfold_core.payloads.reference import Reference
 from meshfold_core.payloads.sources import chunk_of, chunks_of
 from meshfold_core.payloads.store import PayloadStore
@@ -78,7 +80,8 @@ class PayloadPolicy:
     :param store: the folder for `separate_store` and `Payloads.publish_value`, which one process may use at a
         time. By default it is in the node's state directory, or temporary for a graph without a node
     :param store_bytes: bytes of the route's payloads in that folder. The oldest are evicted first
-    :param timeout: seconds that a fetch from another node may make no progress
+    :param timeout: seconds that a fetch from another node may make no progress. `open` also waits no longer
+        than the producer's budget `payload_wait_ms` allows
     :raises WiringError: for an unknown retention, or a limit out of range
     """
 
@@ -141,9 +144,13 @@ class PayloadDemand:
 
 
 class OpenedPayload(Generic[T]):
-    """An opened payload. Its value is decoded once, on first use."""
+    """An opened payload. Its value is decoded once, on first use.
 
-    def __init__(self, event: Event[T], data: bytes) -> None:
+    :param on_invalid: called with the reason if the value cannot be decoded
+    """
+
+    def __init__(self, event: Event[T], data: bytes, on_invalid: Callable[[str], None] | None = None) -> None:
+        self._on_invalid = on_invalid
         self.event = event
         #: the encoded bytes
         self.data = data
@@ -156,7 +163,13 @@ class OpenedPayload(Generic[T]):
         :raises DecodeError: if the bytes are not a valid value of the route's schema
         """
         if not self._value:
-            self._value.append(self.event.route.decode_value(self.data))
+            try:
+                self._value.append(self.event.route.decode_value(self.data))
+            except DecodeError as error:
+                if self._on_invalid is not None:
+                    self._on_invalid(error.what)
+                    mark_unfetched(error)
+                raise
         return self._value[0]
 
 
@@ -164,6 +177,8 @@ class OpenedPayload(Generic[T]):
 class _Entry:
     source: LazyPayloadSource
     digest: bytes | None
+    #: as the publisher has declared it
+    route: Route[Any]
     used: bool = False
     fetching: SharedFetch | None = None
 
@@ -194,14 +209,16 @@ class PayloadPlane:
         self._number = 0
         self._count: Counter[str] = Counter()
 
-    def publish(self, graph: Kernel, source: LazyPayloadSource, **envelope: Unpack[Envelope]) -> Event[Any]:
+    def publish(
+        self, graph: Kernel, r: Route[Any], source: LazyPayloadSource, envelope: Envelope
+    ) -> Event[Any]:
         """Publish an event with a lazy payload; see `Payloads.publish`."""
+        check_declared_size(r, source.logical_length_bytes or 0)
         self.check_size(source.logical_length_bytes or 0)
+        entry = _Entry(source, source.digest, r)
         if self.stores_all:
-            return self.publish_bytes(
-                graph, self._read("from a function", _Entry(source, source.digest)), envelope
-            )
-        return self._publish(graph, self._reference(graph, ""), _Entry(source, source.digest), envelope)
+            return self.publish_bytes(graph, self._read("from a function", entry), envelope)
+        return self._publish(graph, self._reference(graph, ""), entry, envelope)
 
     def check_size(self, size: int) -> None:
         """Check that a payload of this size may be held in memory as a whole.
@@ -401,6 +418,7 @@ class PayloadPlane:
 
     def _read(self, reference: str, entry: _Entry) -> bytes:
         data = entry.source.open()
+        check_declared_size(entry.route, len(data))
         digest = hashlib.sha256(data).digest()
         with self._changed:
             self._count["fetches"] += 1

@@ -15,11 +15,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, cast
 
 from meshfold_core.durations import to_seconds
-from meshfold_core.errors import PayloadGone, WiringError
+from meshfold_core.errors import PayloadDamaged, PayloadGone, TooLarge, WiringError
 from meshfold_core.kernel.kernel import hooks_of
 from meshfold_core.model.event import Event
+from meshfold_core.model.failure_policy import mark_unfetched
 from meshfold_core.model.route import Route, require_same_schema
 from meshfold_core.payloads.chunks import Fetch
+from meshfold_core.payloads.declared_size import check_declared_size, declared_size, undeclared_error
 from meshfold_core.payloads.lazy import (
     LazyPayloadSource,
     OpenedPayload,
@@ -31,13 +33,13 @@ from meshfold_core.payloads.location import PayloadLocation
 from meshfold_core.payloads.reader import PayloadReader
 from meshfold_core.payloads.reference import Reference
 from meshfold_core.payloads.sources import FileSource, chunk_of
-from meshfold_native import forwarded_reference, in_turn, route_of
+from meshfold_native import forwarded_reference, in_turn, known_routes, route_of
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
     from meshfold_core.model.envelope import Envelope
 
-__all__ = ("PayloadState", "Payloads", "RemotePayloads", "fetch_input")
+__all__ = ("PayloadState", "Payloads", "RemotePayloads", "fetch_input", "fetch_valid")
 
 T = TypeVar("T")
 
@@ -45,8 +47,15 @@ T = TypeVar("T")
 class RemotePayloads(Protocol):
     """Fetches the payloads of other producers."""
 
-    def source(self, location: PayloadLocation, timeout_s: float) -> Fetch:
-        """Return a function that waits for a chunk of a payload. The caller verifies the chunk."""
+    def source(self, location: PayloadLocation, timeout_s: float, *, is_charged: bool) -> Fetch:
+        """Return a function that waits for a chunk of a payload. The caller verifies the chunk.
+
+        :param is_charged: whether the wait counts towards the budget of the producer
+        """
+        ...
+
+    def report_invalid(self, location: PayloadLocation, reason: str) -> None:
+        """Record that a producer has sent a payload that is not valid. Thread-safe."""
         ...
 
     def check_thread(self) -> None:
@@ -114,9 +123,10 @@ class Payloads:
         With the retention `separate_store`, the source is read at once, and the call works like
         `publish_value`.
 
-        :raises TooLarge: if the size of the source is above the limit of the policy
+        :raises WiringError: if the route is declared without `lazy_bytes`
+        :raises TooLarge: if the size of the source is above that, or above the limit of the policy
         """
-        return cast("Event[T]", self._plane(r).publish(self._graph, source, **envelope))
+        return cast("Event[T]", self._plane(r).publish(self._graph, r, source, envelope))
 
     def publish_value(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Write a value to the route's payload store, and publish an event with a lazy payload for it.
@@ -126,12 +136,15 @@ class Payloads:
         default, and evicts the oldest payloads first.
 
         :raises EncodeError: if the value does not match the schema
-        :raises TooLarge: if it is larger than `open_bytes` or `store_bytes` of the policy
+        :raises TooLarge: if it is larger than `lazy_bytes` of the route, or `open_bytes` or `store_bytes`
+            of the policy
         :raises StoreUnavailable: if it cannot be written; nothing was published
-        :raises WiringError: if the retention is `non_replayable`, or if the route is shreddable and the
-            retention is not `separate_store`
+        :raises WiringError: if the route is declared without `lazy_bytes`, if the retention is
+            `non_replayable`, or if the route is shreddable and the retention is not `separate_store`
         """
-        return self._plane(r).publish_bytes(self._graph, r.encode_value(value), envelope)
+        data = r.encode_value(value)
+        check_declared_size(r, len(data))
+        return self._plane(r).publish_bytes(self._graph, data, envelope)
 
     def publish_file(self, r: Route[T], path: PathLike[str] | str, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish an event whose payload is a file. Readers fetch the ranges that they read.
@@ -141,12 +154,13 @@ class Payloads:
         after a restart, too.
 
         :raises PayloadGone: if the file cannot be read
-        :raises TooLarge: if it has more than 256 GiB, or is to be copied and exceeds `store_bytes`
+        :raises TooLarge: if it exceeds `lazy_bytes` of the route, or `store_bytes` if it is to be copied
         :raises StoreUnavailable: if it cannot be copied; nothing was published
-        :raises WiringError: if the retention is `non_replayable`
+        :raises WiringError: if the route is declared without `lazy_bytes`, or the retention is
+            `non_replayable`
         """
         plane = self._plane(r)
-        source = FileSource(Path(path), r.text)
+        source = FileSource(Path(path), r)
         root = source.index.root.hex()
         return plane.publish_chunks(self._graph, source, root, envelope, copy=plane.stores_all)
 
@@ -159,7 +173,7 @@ class Payloads:
 
         :raises SchemaMismatch: if the schemas differ
         :raises PayloadGone: if the payload is not available
-        :raises WiringError: if the retention of `sink` is `non_replayable`
+        :raises WiringError: if `sink` is declared without `lazy_bytes`, or its retention is `non_replayable`
         """
         require_same_schema(event.route, sink, "forward it to a route with the same schema")
         envelope: Envelope = {
@@ -171,7 +185,8 @@ class Payloads:
         }
         if event.payload is not None:
             return self._graph.publish(sink, event.value, **envelope)
-        source = self._source(event)
+        declared_size(sink)
+        source = self._source(event, is_charged=False)
         root = Reference.parse(PayloadLocation.of(event).reference).root
         return self._plane(sink).publish_chunks(self._graph, source, root, envelope)
 
@@ -179,7 +194,9 @@ class Payloads:
         """Fetch the payload of an event, or of the newest event of a route.
 
         Concurrent calls for the same payload share one fetch. A file, or the payload of another node, is
-        fetched as by `reader`: this always waits, and can raise the errors of `reader`.
+        fetched as by `reader`: this always waits, and can raise the errors of `reader`. The wait for another
+        node counts towards the budget `payload_wait_ms` of the producer, which is treated as offline
+        beyond it.
 
         :param wait: whether to wait while too many payloads are being fetched.
             False raises WouldBlock instead
@@ -195,9 +212,14 @@ class Payloads:
         plane = self._plane(location.route)
         if self._own_graph(location.producer) is not None and plane.is_whole(location.reference):
             return OpenedPayload(carrier, plane.open(location.reference, carrier.id, wait))
-        with self.reader(carrier) as reader:
-            plane.check_size(reader.size)
-            return OpenedPayload(carrier, reader.readall())
+        source = self._source(carrier, is_charged=True)
+        with PayloadReader(source, carrier.route.text, plane.policy.opens) as reader:
+            try:
+                plane.check_size(reader.size)
+            except TooLarge as error:
+                mark_unfetched(error)
+                raise
+            return OpenedPayload(carrier, reader.readall(), partial(self._report_invalid, location))
 
     def reader(self, event: Event[T] | Route[T]) -> PayloadReader:
         """Open the payload of an event, or of the newest event of a route, as a seekable binary file.
@@ -209,11 +231,13 @@ class Payloads:
         :raises PayloadDamaged: if a chunk does not match its hash
         :raises GrantDenied: if another node has the payload, and this one holds no grant with PAYLOAD_OPEN
         :raises TransportTimeout: if that node does not respond
-        :raises WiringError: if waiting for that node would block the event loop of this one
+        :raises TooLarge: if its payload exceeds `lazy_bytes` of the route
+        :raises WiringError: if the route is declared without that option, or waiting for that node would
+            block the event loop of this one
         """
         carrier = self._event(event)
         opens = self._plane(self._locate(carrier).route).policy.opens
-        return PayloadReader(self._source(carrier), carrier.route.text, opens)
+        return PayloadReader(self._source(carrier, is_charged=False), carrier.route.text, opens)
 
     def chunks(self, r: Route[Any], reference: str) -> Fetch:
         """Return the chunks of a payload that this graph published. A node uses this to serve other nodes.
@@ -227,7 +251,7 @@ class Payloads:
         pipelines = (graph for graph, outputs in tuple(self._state.pipelines) if r in outputs)
         graphs = (graph for graph in pipelines if forwarded_reference(graph, r, reference))
         producer = next(graphs, self._graph).producer
-        return self._chunks_at(self._follow(PayloadLocation(r, producer, reference)))
+        return self._chunks_at(self._follow(PayloadLocation(r, producer, reference)), is_charged=False)
 
     @contextlib.contextmanager
     def including(self, other: Payloads, outputs: Sequence[Route[Any]] = ()) -> Generator[None]:
@@ -280,7 +304,7 @@ class Payloads:
             if whole is None:
                 break
             location = location._replace(origin=location.origin or whole.partition("@")[2]).at_origin()
-            location = location._replace(route=route_of(graph, location.route.tag) or location.route)
+            location = location._replace(route=_as_declared(graph, location.route))
         return location
 
     def _plane(self, r: Route[Any]) -> PayloadPlane:
@@ -301,17 +325,21 @@ class Payloads:
             raise PayloadGone(f"{event.text} has no event", fix="publish first", event="", route=event.text)
         return newest
 
-    def _source(self, event: Event[Any]) -> Fetch:
+    def _source(self, event: Event[Any], *, is_charged: bool) -> Fetch:
         if event.payload is not None:
             return partial(chunk_of, event.payload)
         location = self._locate(event)
         try:
-            return self._chunks_at(location)
+            return self._chunks_at(location, is_charged=is_charged)
         except PayloadGone as error:
             what = error.what.replace(location.reference or event.id, event.id)
             raise PayloadGone(what, fix=error.fix, event=event.id, route=event.route.text) from None
 
-    def _chunks_at(self, location: PayloadLocation) -> Fetch:
+    def _report_invalid(self, location: PayloadLocation, reason: str) -> None:
+        if (remote := self._root._state.remote) is not None:
+            remote.report_invalid(location, reason)
+
+    def _chunks_at(self, location: PayloadLocation, *, is_charged: bool) -> Fetch:
         r, producer, reference, _ = location
         plane = self._plane(r)
         if reference and self._own_graph(producer) is not None:
@@ -325,13 +353,21 @@ class Payloads:
                 event="",
                 route=r.text,
             )
+        if r.lazy_bytes is None:
+            raise mark_unfetched(undeclared_error(r))
         timeout_s = to_seconds(plane.policy.timeout, "timeout")
-        cached = plane.cache.verified(producer, reference, remote.source(location, timeout_s))
+        cached = plane.cache.verified(
+            producer, reference, remote.source(location, timeout_s, is_charged=is_charged)
+        )
 
         def fetch(number: int) -> bytes:
             # Before the cache, in which this thread might wait for the fetch of another one.
             remote.check_thread()
-            return cached(number)
+            try:
+                return cached(number)
+            except PayloadDamaged as error:
+                remote.report_invalid(location, error.what)
+                raise
 
         return fetch
 
@@ -354,6 +390,25 @@ class Payloads:
         return [plane.demand() for plane in self._planes.values()]
 
 
+def _as_declared(graph: Kernel, r: Route[Any]) -> Route[Any]:
+    """Return the route with this address as a graph declares it, possibly with placeholders."""
+    if (known := route_of(graph, r.tag)) is not None:
+        return known
+    patterns = (known for known in known_routes(graph) if known.placeholders and known.addr.covers(r.addr))
+    return next((pattern.at(r.addr) for pattern in patterns), r)
+
+
+def fetch_valid(payloads: Payloads, event: Event[Any]) -> bytes:
+    """Return a payload that is a value of its route. It raises the errors of `Payloads.open`.
+
+    :raises DecodeError: if it is not
+    """
+    opened = payloads.open(event)
+    if event.route.schema.kind != "bytes":
+        _ = opened.value
+    return opened.data
+
+
 def fetch_input(payloads: Payloads, event: Event[Any]) -> bytes:
     """Return the payload that a function or a tick in a graph needs. It raises the errors of `Payloads.open`.
 
@@ -371,4 +426,4 @@ def fetch_input(payloads: Payloads, event: Event[Any]) -> bytes:
                 fix="use an actor that runs in a thread, or a pipeline on a route with a retention",
                 item="payload",
             )
-    return payloads.open(event).data
+    return fetch_valid(payloads, event)

@@ -31,6 +31,11 @@ class Reference(NamedTuple):
     def __str__(self) -> str:
         return ":".join(map(str, ("lazy", *self)))
 
+    @staticmethod
+    def may_be_in(meta: bytes) -> bool:
+        """Return False if the metadata section of a batch has no reference that `parse` accepts."""
+        return b"lazy:" in meta
+
     @classmethod
     def parse(cls, text: str) -> Reference:
         """Parse `PayloadLocation.reference`.

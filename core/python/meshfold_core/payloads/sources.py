@@ -6,10 +6,12 @@ import os
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from meshfold_core.errors import PayloadGone
-from meshfold_core.model.arguments import check_size
-from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, PAYLOAD_BYTES_MAX, ChunkIndex
+from meshfold_core.model.route import Route
+from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex
+from meshfold_core.payloads.declared_size import check_declared_size
 
 __all__ = ("FileSource", "chunk_of", "chunks_of")
 
@@ -21,11 +23,11 @@ class FileSource:
     :raises TooLarge: if it has more than 256 GiB
     """
 
-    def __init__(self, path: Path, route: str) -> None:
+    def __init__(self, path: Path, route: Route[Any]) -> None:
         self._path = path.absolute()
-        self._route = route
+        self._route = route.text
         try:
-            check_size(str(path), path.stat().st_size, PAYLOAD_BYTES_MAX, "split the file", route)
+            check_declared_size(route, path.stat().st_size)
             if not path.is_file():
                 raise OSError(0, "Not a regular file")
             with path.open("rb") as file:

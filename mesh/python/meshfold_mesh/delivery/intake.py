@@ -5,7 +5,8 @@ site, or a task. The intake converts payloads to the route's schema, validates t
 either pushes the batch into a graph or returns its events.
 
 Invariant: any exception while a value is converted or decoded makes that value invalid, and is attributed to
-its producer. An invalid value never enters a graph.
+its producer. So is a lazy payload, unless the reader's route declares them. An invalid value never enters a
+graph.
 
 A call that raises has delivered nothing. The reader decides what happens to the batch.
 """
@@ -21,6 +22,8 @@ from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
+from meshfold_core.payloads.declared_size import undeclared_error
+from meshfold_core.payloads.reference import Reference
 from meshfold_core.schema import rewrite_payloads
 from meshfold_mesh.base.converters import Converters
 from meshfold_mesh.delivery.batch import Batch
@@ -129,7 +132,19 @@ class Intake:
         return schema.description if batch.schema_id == schema.id else batch.description
 
     def _convert(self, batch: Batch) -> tuple[bytes | None, list[tuple[int, str]]]:
-        """Return the converted payload section, and the index and reason of each value that it omits."""
+        """Return the converted payload section, and the index and reason of each value that it lacks."""
+        payload, omitted = self._in_own_schema(batch)
+        # Few batches contain the text of a reference, and searching for it costs less than decoding them.
+        if self.route.lazy_bytes is None and payload is not None and Reference.may_be_in(batch.meta):
+            reason = str(undeclared_error(self.route))
+            omitted += (
+                (index, reason)
+                for index, event in enumerate(self._events(batch, batch.payload, ()))
+                if event.payload is None and event.payload_reference is not None
+            )
+        return payload, omitted
+
+    def _in_own_schema(self, batch: Batch) -> tuple[bytes | None, list[tuple[int, str]]]:
         if batch.schema_id == self.route.schema.id:
             return batch.payload, []
         convert = self.converters.find(batch.schema_id, batch.description)

@@ -217,8 +217,8 @@ class Session:
         writes = self._create_live_parts(bridge_scope)
         self.store = self._create_store()
         payloads = PayloadClient(
-            node_name=name,
-            graph=graph,
+            me=me,
+            refusals=diagnostics.refusals,
             trust=trust,
             requester=requester,
             voters=self.voter_client,

@@ -1,4 +1,4 @@
-"""The messages about the declaration of a route: its schema, storage and secrecy.
+"""The messages about the declaration of a route: its schema, storage, secrecy and lazy payloads.
 
 The voters keep one declaration for each route. A writer of a durable route sends its own with
 `durable_declare`, and a writer of live routes with `declare_live`.
@@ -20,7 +20,7 @@ from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX, outline_of, sen
 from meshfold_mesh.protocol.access import Access, SeesRoutes
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX, ROUTES_MAX, Page, RouteName
-from meshfold_mesh.protocol.store import Retention
+from meshfold_mesh.protocol.store import LazyBytes, Retention
 
 __all__ = (
     "DECLARATION_FIND",
@@ -72,6 +72,7 @@ class DeclaredRoute(Record, frozen=True, kw_only=True):
     is_pinned: bool = False
     #: the member that has created it, or changed it last
     declared_by: str
+    lazy_bytes: LazyBytes | None = None
 
     def route(self, build: Callable[[dict[str, Any]], Schema[Any]] = Schema.from_descriptor) -> Route[Any]:
         """Return the route with the declared schema, storage and secrecy.
@@ -86,7 +87,7 @@ class DeclaredRoute(Record, frozen=True, kw_only=True):
                 fix=f"use a program that imports it, or shorten it to {DESCRIPTION_BYTES_MAX} bytes",
                 route=address.short,
             )
-        route = Route(address, build(self.schema), self.secrecy)
+        route = Route(address, build(self.schema), self.secrecy).with_options(lazy_bytes=self.lazy_bytes)
         if (limits := self.retention) is not None and self.storage == "latest":
             route = route.with_options(latest=True, retention_bytes=limits.size_bytes)
         elif limits is not None:
@@ -108,6 +109,7 @@ class LiveRoute(ChangeRequest, frozen=True):
     secrecy: Secrecy
     large_schema_id: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)] | None = None
     must_match: bool = False
+    lazy_bytes: LazyBytes | None = None
 
 
 class DeclareLive(ChangeRequest, frozen=True):
@@ -128,8 +130,9 @@ class DeclareLive(ChangeRequest, frozen=True):
             if description not in places and sum(map(len, places)) > PAGE_BYTES:
                 break
             place = places.setdefault(description, len(places))
+            large_id = None if whole else route.schema.id
             page.append(
-                LiveRoute(route.address, place, route.secrecy, None if whole else route.schema.id, must_match)
+                LiveRoute(route.address, place, route.secrecy, large_id, must_match, route.lazy_bytes)
             )
         return cls(page, list(places))
 

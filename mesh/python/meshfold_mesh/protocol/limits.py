@@ -29,6 +29,7 @@ __all__ = (
     "OPEN_ADMISSIONS",
     "OPEN_CALLS",
     "OPEN_REQUESTS",
+    "PAYLOAD_WAIT_MS",
     "READERS",
     "RECORD_BYTES",
     "RELAYED_REQUESTS",
@@ -179,6 +180,22 @@ INVALID_BYTES: Final = _of_role(
         4 * _MIB,
         total=8 * _MIB,
         fix=_INVALID_FIX,
+    )
+)
+
+
+# A producer or a linked site, at each node that reads its events.
+
+#: See `meshfold_mesh.live.payloads.waits`.
+PAYLOAD_WAIT_MS: Final = _of_role(
+    _of_link(
+        Limit(
+            "payload_wait_ms",
+            "ms of waiting for its lazy payloads",
+            30_000,
+            per_s=100,
+            fix="it is treated as offline until the budget has refilled. Check the producer and its network",
+        )
     )
 )
 

@@ -10,7 +10,7 @@ import msgspec
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
-from meshfold_core.model.route import Route, Secrecy
+from meshfold_core.model.route import LAZY_BYTES_MAX, Route, Secrecy
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.base.durations import duration_text
@@ -59,6 +59,7 @@ __all__ = (
     "FollowRoutes",
     "GenerationQuery",
     "IndexPart",
+    "LazyBytes",
     "ListRoutes",
     "ListedRoute",
     "LostRange",
@@ -110,6 +111,8 @@ PULL_BYTES_MAX: Final = 64 * 1024 * 1024
 PULL_UNUSED_S: Final = 60
 
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+#: The option `lazy_bytes` of a route.
+LazyBytes = Annotated[int, msgspec.Meta(ge=1, le=LAZY_BYTES_MAX)]
 #: The summaries of a route, and the copies of those whose key lists are too long to be included.
 IndexPart = Literal["summaries", "keys"]
 
@@ -183,6 +186,7 @@ class DeclareRoute(ChangeRequest, frozen=True):
     appends: bool = False
     #: the sender's result of `sign_membership`, without which other sites reject its frames
     membership: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+    lazy_bytes: LazyBytes | None = None
 
 
 class Quota(Record, frozen=True):
@@ -355,13 +359,14 @@ class RouteState(Record, frozen=True):
         )
 
     def route_at(self, address: Address) -> Route[Any]:
-        """Return the route with its most recent schema, for a reader."""
+        """Return the route with its most recent schema, for a reader that fetches no lazy payloads."""
         try:
             schema = Schema.from_descriptor(self.schema)
         except MeshfoldError:
             # A package for the schema is not installed. The metadata can still be read.
             schema = Schema.bytes()
-        return self.declare(Route(address, schema, cast("Secrecy", self.secrecy)))
+        route = Route(address, schema, cast("Secrecy", self.secrecy))
+        return self.declare(route.with_options(lazy_bytes=LAZY_BYTES_MAX))
 
     def is_newer_than(self, version: int) -> bool:
         """Return whether the most recently declared schema has a higher version."""

@@ -69,6 +69,8 @@ class MeshRoute(Record, frozen=True, kw_only=True, omit_defaults=True):
     schema: dict[str, Any] | None = None
     storage: Storage | None = None
     secrecy: Secrecy | None = None
+    #: of its declaration
+    lazy_bytes: int | None = None
     #: the fields of `RouteRow` for `node`, its busiest owner; None if no running node has the route
     direction: Literal["local", "share", "read"] | None = None
     live: bool | None = None
@@ -135,6 +137,7 @@ def _with_declaration(used: MeshRoute | None, declared: DeclaredRoute) -> MeshRo
         schema=declared.schema,
         storage=declared.storage,
         secrecy=declared.secrecy,
+        lazy_bytes=declared.lazy_bytes,
     )
 
 

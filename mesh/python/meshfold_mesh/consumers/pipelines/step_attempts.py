@@ -29,6 +29,7 @@ from meshfold_core.model.failure_policy import Retry, is_unfetched
 from meshfold_core.model.route import Route
 from meshfold_core.operators.savepoints import Savepoints, StepFailure, StepOutcome
 from meshfold_core.payloads.background import BackgroundFetches
+from meshfold_core.payloads.payloads import fetch_valid
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH
 from meshfold_mesh.consumers.pipelines.task import JoinedReports, TaskContext
 from meshfold_native import PayloadPending, describe_key, push_events, take_result, wall_ns
@@ -184,7 +185,7 @@ class StepAttempts:
         """Return a lazy payload in a step. Only a step of one event gets it, so that memory stays bounded."""
         if kind not in self._fetches:
             payloads = self._context.graph.payloads
-            self._fetches[kind] = BackgroundFetches(lambda lazy: payloads.open(lazy).data)
+            self._fetches[kind] = BackgroundFetches(partial(fetch_valid, payloads))
         try:
             if self._hooks.has_pending_payload or size > 1:
                 raise PayloadPending

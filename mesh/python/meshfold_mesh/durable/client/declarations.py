@@ -49,4 +49,5 @@ def declaration_of(
         proof=b"" if token is None else token.proof,
         large_schema_id=None if description else route.schema.id,
         must_match=must_match or isinstance(route, LookedUpRoute),
+        lazy_bytes=route.lazy_bytes,
     )

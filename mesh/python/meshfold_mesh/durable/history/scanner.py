@@ -184,8 +184,8 @@ class Scanner:
         usable: list[Event[Any]] = []
         unusable: list[Event[Any]] = []
         for event in events:
-            is_valid = event.seq not in invalid and (event.payload_size or event.payload is not None)
-            (usable if is_valid or event.payload_reference is not None else unusable).append(event)
+            has_value = event.payload_size or event.payload is not None or event.payload_reference is not None
+            (usable if has_value and event.seq not in invalid else unusable).append(event)
         if unusable and self.refusal is None:
             reason = invalid.get(unusable[0].seq, "an event has no payload")
             self.refusal = DecodeError(reason, reason="decode", schema=self.route.schema.name)

@@ -25,7 +25,7 @@ from meshfold_core.concurrency.tasks import all_of, first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route, Secrecy
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.durable.disk.committer import Committer
@@ -52,13 +52,13 @@ class _SavedRoute(msgspec.Struct):
     address: str
     description: bytes
     secrecy: Secrecy
-    shreddable: bool
     delivery: str
     retention: Retention
     outbox_bytes: int
     #: the name of the outbox, if that is not the address
     output: str = ""
     local: bool = False
+    lazy_bytes: int | None = None
 
     @property
     def name(self) -> str:
@@ -66,11 +66,25 @@ class _SavedRoute(msgspec.Struct):
 
     def route(self) -> Route[Any]:
         schema = Schema.from_description(self.description)
-        route = Route(Address.parse(self.address), schema, self.secrecy, self.shreddable)
+        route = Route(Address.parse(self.address), schema, self.secrecy).with_options(
+            lazy_bytes=self.lazy_bytes
+        )
         return route.with_options(retention="forever", local=True) if self.local else route
 
 
-_ROUTE: Final = Codec("outbox.route", _SavedRoute)
+class _RouteOfLevel3(msgspec.Struct):
+    address: str
+    description: bytes
+    secrecy: Secrecy
+    shreddable: bool
+    delivery: str
+    retention: Retention
+    outbox_bytes: int
+    output: str = ""
+    local: bool = False
+
+
+_ROUTE: Final = Codec("outbox.route", _SavedRoute, since=4, earlier=[EarlierShape(3, _RouteOfLevel3)])
 
 
 class OutboxRecovery:
@@ -274,12 +288,12 @@ class OutboxRecovery:
             route.address,
             route.schema.description,
             route.secrecy,
-            route.shreddable,
             options.delivery,
             options.retention,
             options.outbox_bytes,
             "" if name == route.address else name,
             route.local,
+            route.lazy_bytes,
         )
         self._shared[saved_route.name] = saved_route
         if route.local:

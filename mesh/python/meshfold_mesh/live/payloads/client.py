@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import math
 import threading
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -16,19 +18,25 @@ from meshfold_core.errors import (
     FrameRejected,
     MeshfoldError,
     PayloadGone,
+    TooLarge,
     TransportClosed,
     TransportTimeout,
     WouldBlock,
 )
-from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.failure_policy import mark_unfetched
 from meshfold_core.model.registry import Action
-from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
+from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, Fetch, index_bytes
+from meshfold_core.payloads.declared_size import check_declared_size, declared_size
 from meshfold_core.payloads.location import PayloadLocation
 from meshfold_core.payloads.reference import Reference
+from meshfold_mesh.live.payloads.waits import PayloadWaits
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.consumers import CONSUMER_PRODUCER, FindProducer
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
+from meshfold_mesh.protocol.limits import PAYLOAD_WAIT_MS
 from meshfold_mesh.protocol.links import SITE_PAYLOAD, SiteChunk
 from meshfold_mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold_mesh.rpc.link_runner import LinkRunner
@@ -58,6 +66,17 @@ class _Outage(NamedTuple):
     at_ms: int
 
 
+@dataclass(slots=True)
+class _Transfer:
+    """The fetches of one reader for one payload."""
+
+    location: PayloadLocation
+    timeout_s: float
+    is_charged: bool
+    #: whether the store has sent the last part, and so is tried first
+    prefers_store: bool = False
+
+
 class Members(Protocol):
     """Looks up members from which this node receives no heartbeats."""
 
@@ -85,8 +104,8 @@ class PayloadClient:
     def __init__(
         self,
         *,
-        node_name: str,
-        graph: Graph,
+        me: ThisNode,
+        refusals: Refusals,
         trust: MeshTrust,
         requester: Requester,
         members: Members,
@@ -95,7 +114,8 @@ class PayloadClient:
         link_runner: LinkRunner,
     ) -> None:
         self._link_runner = link_runner
-        self._node_name = node_name
+        self._node_name = me.name
+        self._refusals = refusals
         self._trust = trust
         self._loop = asyncio.get_running_loop()
         self._requester = requester
@@ -107,7 +127,8 @@ class PayloadClient:
         self._closed = False
         #: by producer and address. With this circuit breaker, a backlog does not wait for each payload
         self._outages: BoundedDict[tuple[bytes, str], _Outage] = BoundedDict(UNREACHABLE_MAX)
-        graph.payloads.use_remote(self)
+        self._waits = PayloadWaits(me.budgets.shared(PAYLOAD_WAIT_MS), trust.directory, self._loop.time)
+        me.graph.payloads.use_remote(self)
 
     def check_thread(self) -> None:
         """Check that this thread may block while it waits for another node.
@@ -117,20 +138,23 @@ class PayloadClient:
         fix = "use `await graph.payloads.aopen(event)`, or read in another thread"
         reject_in_loop("reading the payload of another node", fix, self._loop)
 
-    def source(self, location: PayloadLocation, timeout_s: float) -> Fetch:
+    def source(self, location: PayloadLocation, timeout_s: float, *, is_charged: bool) -> Fetch:
         """Return a function that waits for a chunk of a payload."""
-        return partial(self._wait, location, [], timeout_s)
+        return partial(self._wait, _Transfer(location, timeout_s, is_charged))
 
-    def _wait(
-        self, location: PayloadLocation, places: list[ChunkFetcher], timeout_s: float, number: int
-    ) -> bytes:
+    def report_invalid(self, location: PayloadLocation, reason: str) -> None:
+        """Have `status` name the producer of a payload that is not valid. Thread-safe."""
+        with self._lock:
+            if not self._closed:
+                report = self._refusals.reject_values
+                self._loop.call_soon_threadsafe(report, location.producer, location.route.text, reason)
+
+    def _wait(self, transfer: _Transfer, number: int) -> bytes:
         closed = TransportClosed(f"node {self._node_name} was closed", address="", because="closed")
         with self._lock:
             if self._closed:
                 raise closed
-            work = asyncio.run_coroutine_threadsafe(
-                self._fetch(location, places, number, timeout_s), self._loop
-            )
+            work = asyncio.run_coroutine_threadsafe(self._fetch(transfer, number), self._loop)
             self._running[work] = None
         try:
             return work.result()
@@ -141,23 +165,41 @@ class PayloadClient:
             with self._lock:
                 self._running.pop(work, None)
 
-    async def _fetch(
-        self, location: PayloadLocation, places: list[ChunkFetcher], number: int, timeout_s: float
-    ) -> bytes:
+    async def _fetch(self, transfer: _Transfer, number: int) -> bytes:
+        location = transfer.location
         self._trust.require(Action.PAYLOAD_OPEN, location.route)
-        if not places:
-            # Only payloads with a hash are stored, and only at their own site.
-            is_file = location.route.addr.site is None and Reference.parse(location.reference).root
-            places += (self._ask_owner, self._store.fetch_chunk) if is_file else (self._ask_owner,)
-        data = b""
+        if not transfer.is_charged:
+            return await self._fetch_parts(transfer, number, math.inf)
+        party = self._waits.party_of(location)
+        since_s = self._loop.time()
+        size_bytes = 0
+        try:
+            data = await self._fetch_parts(transfer, number, since_s + self._waits.allowed_s(party))
+            size_bytes = len(data)
+            return data
+        finally:
+            self._waits.charge(party, since_s, size_bytes)
+
+    async def _fetch_parts(self, transfer: _Transfer, number: int, budget_ends_s: float) -> bytes:
+        location = transfer.location
+        route = location.route
+        size_max = index_bytes(declared_size(route)) if number == INDEX else CHUNK_BYTES
+        data = bytearray()
         while True:
-            query = ChunkQuery(location.route.address, location.reference, number, len(data))
-            part = await self._ask(location, places, query, timeout_s)
+            query = ChunkQuery(route.address, location.reference, number, len(data))
+            part = await self._ask(transfer, query, budget_ends_s)
             data += part.data
-            if not part.data or len(data) > (INDEX_BYTES_MAX if number == INDEX else CHUNK_BYTES):
-                raise FrameRejected("size", f"a chunk of a payload of {location.route.text}")
+            try:
+                if number == INDEX and len(data) >= 8:
+                    check_declared_size(route, int.from_bytes(data[:8]))
+                if not part.data or len(data) > size_max:
+                    raise FrameRejected("size", f"a chunk of a payload of {route.text}")
+            except (TooLarge, FrameRejected) as error:
+                self.report_invalid(location, error.what)
+                mark_unfetched(error)
+                raise
             if not part.more:
-                return data
+                return bytes(data)
 
     async def _ask_owner(self, location: PayloadLocation, query: ChunkQuery, timeout_s: float) -> ChunkPart:
         key = location.producer, location.route.address
@@ -195,37 +237,52 @@ class PayloadClient:
                 producer = bytes.fromhex(task.node_id) or producer
         return self._trust.directory.lookup(producer) or await self._members.find(id=producer.hex())
 
-    async def _ask(
-        self, location: PayloadLocation, places: list[ChunkFetcher], query: ChunkQuery, timeout_s: float
-    ) -> ChunkPart:
-        """Try each location in turn. The one that responds is tried first for the next chunk."""
+    def _places(self, transfer: _Transfer, *, asks_owner: bool) -> list[ChunkFetcher]:
+        """Return where to look for a chunk, in order."""
+        location = transfer.location
+        places: list[ChunkFetcher] = [self._ask_owner] if asks_owner else []
+        # Only payloads with a hash are stored, and only at their own site.
+        if Reference.parse(location.reference).root and location.route.addr.site is None:
+            places.insert(0 if transfer.prefers_store else len(places), self._store.fetch_chunk)
+        return places
+
+    async def _ask(self, transfer: _Transfer, query: ChunkQuery, budget_ends_s: float) -> ChunkPart:
+        """Try the producer and the store in turn. The one that responds is tried first for the next part.
+
+        :param budget_ends_s: from this time on, the producer is treated as offline
+        """
         loop = self._loop
+        location = transfer.location
+        timeout_s = transfer.timeout_s
         because = "it is not running"
         # The timeout doubles with each attempt, to allow for slow links.
         ask_s = PAYLOAD.timeout_s
         end = loop.time() + timeout_s
         was_offline = (location.producer, location.route.address) in self._outages
-        while (left_s := end - loop.time()) > 0:
+        while loop.time() < end:
+            asks_owner = loop.time() < budget_ends_s
+            places = self._places(transfer, asks_owner=asks_owner)
             errors: list[MeshfoldError] = []
-            for place in tuple(places):
+            for place in places:
+                is_owner = place == self._ask_owner
+                left_s = (min(end, budget_ends_s) if is_owner else end) - loop.time()
                 try:
-                    part = await place(location, query, min(ask_s, left_s))
+                    part = await place(location, query, min(ask_s, max(left_s, PAUSE_S)))
                 except MeshfoldError as error:
-                    if place == self._ask_owner and not (error.retryable or isinstance(error, PayloadGone)):
+                    if is_owner and not (error.retryable or isinstance(error, PayloadGone)):
+                        # The producer chooses this error.
+                        mark_unfetched(error)
                         raise
                     errors.append(error)
                     continue
                 if part is not None:
-                    places.insert(0, places.pop(places.index(place)))
+                    transfer.prefers_store = not is_owner
                     return part
-            # An owner that is merely busy may still send a chunk that the store denies.
-            refusals = [
-                failure for failure in errors if not (failure.retryable or isinstance(failure, PayloadGone))
-            ]
-            if refusals and not any(isinstance(failure, WouldBlock) for failure in errors):
-                raise refusals[0]
-            if not any(failure.retryable for failure in errors):
-                raise errors[0]
+            if not asks_owner:
+                raise self._timeout(
+                    transfer, "in time", self._waits.excess_text(self._waits.party_of(location))
+                )
+            _raise_if_final(errors)
             because = "; ".join(failure.what for failure in errors)
             ask_s = min(2 * ask_s, timeout_s)
             if len(errors) < len(places):
@@ -236,12 +293,17 @@ class PayloadClient:
                 break
             await asyncio.sleep(PAUSE_S)
         self._record_outage(location)
-        waited = "since an earlier timeout" if was_offline else f"for {timeout_s} s"
-        raise TransportTimeout(
-            f"the producer of {location.route.text} sent no payload {waited}: {because}",
+        raise self._timeout(
+            transfer, "since an earlier timeout" if was_offline else f"for {timeout_s} s", because
+        )
+
+    def _timeout(self, transfer: _Transfer, waited: str, because: str) -> TransportTimeout:
+        route = transfer.location.route.text
+        return TransportTimeout(
+            f"the producer of {route} sent no payload {waited}: {because}",
             fix="retry or redrive when the producer is running; `save` resumes where it stopped",
-            subject=location.route.text,
-            timeout_s=timeout_s,
+            subject=route,
+            timeout_s=transfer.timeout_s,
             because="payload",
         )
 
@@ -266,3 +328,13 @@ class PayloadClient:
             self._closed = True
             for work in self._running:
                 work.cancel()
+
+
+def _raise_if_final(errors: list[MeshfoldError]) -> None:
+    """Raise the error of a place, unless another attempt may succeed."""
+    refusals = [error for error in errors if not (error.retryable or isinstance(error, PayloadGone))]
+    # An owner that is merely busy may still send a chunk that the store denies.
+    if refusals and not any(isinstance(error, WouldBlock) for error in errors):
+        raise mark_unfetched(refusals[0])
+    if not any(error.retryable for error in errors):
+        raise errors[0]

@@ -132,6 +132,7 @@ class DeclarationHandlers:
             route.secrecy,
             large_schema_id=route.large_schema_id,
             must_match=route.must_match,
+            lazy_bytes=route.lazy_bytes,
         )
         known = self._catalog.declaration(route.route)
         record = self.rules.record(sender, address, query, known)
@@ -243,4 +244,5 @@ def _declared(address: str, record: RouteRecord, *, is_listed: bool) -> Declared
         is_outline=is_outline,
         is_pinned=record.pinned,
         declared_by=record.author,
+        lazy_bytes=record.lazy_bytes,
     )

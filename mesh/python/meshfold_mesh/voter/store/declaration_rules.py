@@ -2,7 +2,8 @@
 
 A node that may publish creates a missing declaration. It may change one if the route is under its own name,
 if it holds DECLARE, or if it is the route's only writer. Any other difference is a conflict, except a schema
-that the route had earlier and another retention: the writer is accepted, and the record stays as it is.
+that the route had earlier, another retention and a smaller `lazy_bytes`: the writer is accepted, and the
+record stays as it is.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from meshfold_consensus import Token
 from meshfold_core.errors import Fenced, MeshfoldError, SchemaMismatch, WiringError
 from meshfold_core.model.address import Address, escape_token
 from meshfold_core.model.registry import Action
+from meshfold_core.model.route import LAZY_BYTES_MAX
 from meshfold_core.schema.changes import StepBudget
 from meshfold_core.schema.codec import one_line
 from meshfold_core.schema.descriptor import parse_description
@@ -59,7 +61,7 @@ class DeclarationRules:
         """Return the record of a route after a writer's declaration.
 
         :param is_used: returns whether stored events have the schema with an id
-        :raises WiringError: if the storage, the secrecy or the election conflicts with the record
+        :raises WiringError: if the storage, the secrecy, `lazy_bytes` or the election conflicts with it
         :raises SchemaMismatch: if the schema does, or in the same cases as `admit_schema`
         :raises Fenced: if another writer has presented a newer token
         :raises GrantDenied: if no rule allows the secrecy
@@ -131,6 +133,7 @@ class DeclarationRules:
             author=account,
             has_one_writer=known is None or known.has_one_writer,
             home_retention=wanted if is_mirror(query.route) else None,
+            lazy_bytes=LAZY_BYTES_MAX if is_mirror(query.route) else query.lazy_bytes,
         )
         if known is None:
             return record
@@ -197,6 +200,9 @@ def _difference(
         return WiringError, _storage_text(known.delivery), _storage_text(query.delivery)
     if query.secrecy != known.secrecy:
         return WiringError, f'with secrecy="{known.secrecy}"', f'with secrecy="{query.secrecy}"'
+    if (query.lazy_bytes or 0) > (known.lazy_bytes or 0):
+        ours = "without lazy payloads" if known.lazy_bytes is None else f"with lazy_bytes={known.lazy_bytes}"
+        return WiringError, ours, f"with lazy_bytes={query.lazy_bytes}"
     if token.election != known.election:
         return WiringError, "without a token", f"with a token of {token.election}"
     if known.has_current_schema(query) or (not query.large_schema_id and query.description in known.schemas):

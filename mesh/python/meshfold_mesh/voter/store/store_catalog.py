@@ -45,6 +45,7 @@ from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.member_registry import EXPECTED, NOTHING_UNSENT
 from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.state.rules_log import RULES_KEY, RulesLog
+from meshfold_mesh.voter.store.route_of_level_3 import RouteOfLevel3
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
 from meshfold_security.grant_store import Policy
@@ -172,6 +173,8 @@ class RouteRecord(msgspec.Struct, frozen=True):
     has_one_writer: bool = False
     #: for a mirror: the retention of the route at its own site
     home_retention: Retention | None = None
+    #: a mirror has the maximum, because only the voters of its own site know the declared one
+    lazy_bytes: int | None = None
 
     def has_current_schema(self, query: DeclareRoute) -> bool:
         """Return whether a writer declares the latest schema."""
@@ -184,7 +187,12 @@ class RouteRecord(msgspec.Struct, frozen=True):
         return _DESCRIPTOR.decode(self.outline or self.schemas[-1])
 
 
-ROUTE_RECORD: Final = Codec("control.route", RouteRecord)
+ROUTE_RECORD: Final = Codec(
+    "control.route",
+    RouteRecord,
+    since=4,
+    earlier=[EarlierShape(3, RouteOfLevel3, lambda old: RouteRecord(*old.upgraded_fields()))],
+)
 
 
 class GroupMembership(NamedTuple):
