@@ -9,7 +9,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.core import LazyPayloadSource, PayloadPolicy
-from meshfold.core.errors import PayloadGone, StoreUnavailable, TooLarge, WiringError
+from meshfold.core.errors import PayloadGone, StoreUnavailable, TooLarge
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, index_bytes
 from meshfold_core.payloads.sources import chunks_of
 from meshfold_core.payloads.store import PayloadStore
@@ -58,10 +58,6 @@ def test_a_value_that_cannot_be_stored_is_not_published(tmp_path: Path) -> None:
         graph.payloads.publish_value(FRAMES, b"pixels")
     with pytest.raises(TooLarge, match="store_bytes"):
         graph.payloads.publish_value(FRAMES, bytes(STORE_BYTES))
-    with pytest.raises(WiringError, match="not encrypted"):
-        graph.payloads.publish_value(
-            mf.route("camera/front/faces", bytes, shreddable=True, lazy_bytes=2**24), b"pixels"
-        )
     assert graph.flow.published(FRAMES) == 0
 
 

@@ -295,10 +295,10 @@ def test_a_function_may_give_numpy_scalars_to_operators_and_routes() -> None:
     ],
 )
 def test_a_route_can_be_pickled_and_copied(schema: Schema[Any]) -> None:
-    r = route("val", "test", "pickled", schema=schema, secrecy="group", shreddable=True)
+    r = route("val", "test", "pickled", schema=schema, secrecy="group", lazy_bytes=9)
     for again in (pickle.loads(pickle.dumps(r)), copy.deepcopy(r), copy.copy(r)):
         assert isinstance(again, Route)
-        assert (again, again.secrecy, again.shreddable) == (r, "group", True)
+        assert (again, again.secrecy, again.lazy_bytes) == (r, "group", 9)
         assert again.schema.descriptor() == schema.descriptor()
 
 

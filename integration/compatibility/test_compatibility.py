@@ -217,6 +217,9 @@ def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
                 old, new = (cast("list[object]", fields)[1:] for fields in (old, new))
             elif kind.startswith("record sink.offset"):
                 new = [offset_in(body), *cast("list[object]", new)[1:]]
+            elif kind.startswith("record outbox.route"):
+                # The rules now say which routes are shreddable.
+                cast("dict[str, object]", old).pop("shreddable", None)
             assert contains(new, old), f"{kind}: {old} is understood as {new}"
 
 

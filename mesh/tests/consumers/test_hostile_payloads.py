@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -39,21 +39,25 @@ LAZY = PLAIN.with_options(lazy_bytes=8)
 COPY = mf.route("centre/tank/copy", float, retention="7d")
 
 
+def consume(node: mf.Node, route: mf.Route[float], kind: str, values: list[float]) -> None:
+    def note(value: float) -> float:
+        values.append(value)
+        return value
+
+    if kind == "handler":
+        node.on(route, name="alarm")(note)
+    else:
+        node.pipe(route).map(note).into(COPY, name="alarm")
+
+
 async def start(
     mesh: SimulatedMesh, route: mf.Route[float], kind: str = "handler", budgets: str = ""
 ) -> tuple[list[float], mf.Node, mf.Node]:
     """Start a consumer. Return the values that it gets, an honest producer and another one."""
     values: list[float] = []
 
-    def note(value: float) -> float:
-        values.append(value)
-        return value
-
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
-        if kind == "handler":
-            node.on(route, name="alarm")(note)
-        else:
-            node.pipe(route).map(note).into(COPY, name="alarm")
+        consume(node, route, kind, values)
 
     await mesh.apply(RULES.format(budgets=budgets))
     _, honest, other = await mesh.start(centre, "site-1", "site-2")
@@ -127,7 +131,7 @@ async def test_a_slow_producer_delays_the_others_by_its_budget_and_is_asked_agai
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("seconds", "times", "budgets"), [(4, 12, "budgets = { payload_wait_ms = 300000 }"), (0.04, 1000, "")]
+    ("seconds", "times", "budgets"), [(4, 12, "budgets = { payload_wait_ms = 1000 }"), (0.04, 1000, "")]
 )
 async def test_a_backlog_is_fetched_if_each_payload_is_fast_or_the_budget_is_raised(
     simulated_mesh: SimulatedMesh, seconds: float, times: int, budgets: str
@@ -135,6 +139,29 @@ async def test_a_backlog_is_fetched_if_each_payload_is_fast_or_the_budget_is_rai
     values, _, other = await start(simulated_mesh, LAZY, budgets=budgets)
     publish(other, partial(slowly, seconds), times)
     await simulated_mesh.until(lambda: len(values) == times, 120)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["handler", "pipeline"])
+async def test_rejected_payloads_can_be_redriven_once_the_reader_declares_them(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("not declared with lazy payloads")
+    routes = [LAZY, PLAIN]
+    values: list[float] = []
+    await mesh.apply(RULES.format(budgets=""))
+
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        consume(node, routes.pop(), kind, values)
+
+    _, producer = await mesh.start(centre, "site-1")
+    publish(producer, partial(PLAIN.encode_value, 2.0))
+    await mesh.advance(5)
+    await mesh.restart("centre")
+    assert not values
+    await mesh.command("consumer redrive alarm")
+    await mesh.until(lambda: values == [2.0], 10)
 
 
 async def trickle() -> ChunkPart:
@@ -202,7 +229,7 @@ async def test_one_of_two_writers_cannot_declare_larger_payloads(simulated_mesh:
     assert declared is not None and declared.route().lazy_bytes == 8
 
 
-def test_a_producer_publishes_only_the_payloads_that_its_route_declares(tmp_path: Any) -> None:
+def test_a_producer_publishes_only_the_payloads_that_its_route_declares(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(9))
     texts = mf.route("site-1/tank/notes", str)
     payloads = mf.Graph().payloads

@@ -22,6 +22,7 @@ from mesh.tests.support.forked_command import run_forked
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.open_broker import wide_open
 from mesh.tests.support.plain_server import PlainServer
+from mesh.tests.support.shreddable import make_shreddable
 from mesh.tests.support.store_faults import MIB, api, confirmed, state_of, stream_shrinks
 from mesh.tests.support.storing import (
     BLOBS,
@@ -277,10 +278,12 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 
 @pytest.mark.real_server("the failures of the server's own store")
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
-    r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True, retention="7d")
+    r = route("edge", "line", "personal", schema=Schema.int(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shared = edge.bridge.share(r)
+        await make_shreddable(operator, r)
         parts = parts_of(edge)
+        await eventually(lambda: parts.trust.is_shreddable(r))
+        shared = edge.bridge.share(r)
         await store(edge, shared, [1])
         epoch = parts.sealing.keyring.epochs.vector(r.addr.tokens, parts.me.clock.now_ms())[-1]
         assert epoch == 1

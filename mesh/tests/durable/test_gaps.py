@@ -19,6 +19,7 @@ import meshfold as mf
 from mesh.tests.durable.test_progress_reports import read
 from mesh.tests.support.lossy_readers import lossy_readers
 from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.shreddable import rules_for
 from mesh.tests.support.store_faults import api, disk_of
 from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.testing import SimulatedMesh
@@ -441,7 +442,8 @@ async def test_a_full_outbox_and_queue_reject_events_and_lose_none(
 
 async def test_an_entry_whose_key_is_missing_is_a_gap(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    r = mf.route("truck-1/tank/driver", int, retention="7d", shreddable=True)
+    r = mf.route("truck-1/tank/driver", int, retention="7d")
+    await mesh.apply(rules_for(r))
     _, truck = await mesh.start(summing(r, "1m"), "truck-1")
     await truck.publish(r, 1, until="processed")
     await mesh.stop("office")

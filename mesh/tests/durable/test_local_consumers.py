@@ -13,6 +13,7 @@ import pytest
 
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.own_consumers import passed_and_missed
+from mesh.tests.support.shreddable import rules_for
 from meshfold.core import Route, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
@@ -92,7 +93,8 @@ async def test_rows_are_read_after_the_grace_period_with_their_old_schema(
 
 async def test_shredded_rows_are_counted_and_not_read(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    personal = route("edge/line/personal", int, retention="1d", shreddable=True)
+    personal = route("edge/line/personal", int, retention="1d")
+    await mesh.apply(rules_for(personal))
     edge = await mesh.start("edge")
     await edge.publish(personal, 1, until="broker")
     await edge.publish(READINGS, 5, until="broker")

@@ -8,6 +8,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.shreddable import rules_for
 from meshfold.testing import SimulatedMesh
 from meshfold_core.errors import TransportTimeout
 
@@ -88,8 +89,11 @@ async def test_a_consumer_that_stops_during_a_pause_acknowledges_first(simulated
 async def test_a_node_with_a_shreddable_route_keeps_no_old_log_files(
     simulated_mesh: SimulatedMesh, shreddable: bool
 ) -> None:
+    names = mf.route("sensor/line/names", str, retention="7d")
+    if shreddable:
+        await simulated_mesh.apply(rules_for(names))
     sensor = await simulated_mesh.start("sensor")
-    await sensor.publish(mf.route("sensor/line/names", str, retention="7d", shreddable=shreddable), "a name")
+    await sensor.publish(names, "a name")
     for _ in range(30):
         await sensor.publish(mf.route("sensor/line/images", bytes, retention="7d"), bytes(60_000))
         await simulated_mesh.advance(1)

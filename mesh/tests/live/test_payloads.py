@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.shreddable import make_shreddable
 from mesh.tests.support.store_faults import state_of
 from mesh.tests.support.storing import restart_server
 from mesh.tests.support.waiting import POLL_S, WAIT_S, until
@@ -308,10 +309,12 @@ async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_erro
 async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
     mesh: LocalMesh, file: Path
 ) -> None:
-    r = route(
-        "edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True, retention="7d", lazy_bytes=2**24
-    )
+    r = route("edge", "lidar", "faces", schema=Schema.bytes(), retention="7d", lazy_bytes=2**24)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        await make_shreddable(operator, r)
+        await until(lambda: parts_of(edge).trust.is_shreddable(r))
+        with pytest.raises(WiringError, match="not encrypted"):
+            edge.bridge.graph.payloads.publish_value(r, b"pixels")
         small = edge.bridge.graph.payloads.publish_file(SCANS, file)
         with pytest.raises(WiringError, match="does not store"):
             await edge.bridge.store_payload(small)

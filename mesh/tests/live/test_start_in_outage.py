@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import meshfold as mf
+from mesh.tests.support.shreddable import rules_for
 from meshfold.core import WriteBinding
 from meshfold.testing import SimulatedMesh
 
@@ -42,7 +43,13 @@ async def test_a_route_is_read(simulated_mesh: SimulatedMesh, owner: str) -> Non
 
 async def test_a_shreddable_route_gets_its_keys(simulated_mesh: SimulatedMesh) -> None:
     pump = await simulated_mesh.start("pump")
+    badge = mf.route("pump/door/badge", str)
     with simulated_mesh.disconnect(pump):
-        bridge = pump.bridge.share(mf.route("pump/door/badge", str, shreddable=True))
+        await simulated_mesh.apply(rules_for(badge))
+        bridge = pump.bridge.share(badge)
         await simulated_mesh.advance("40s")
     await bridge.ready(60)
+    panel = await simulated_mesh.start("panel")
+    await panel.bridge.read(badge).ready(60)
+    await pump.publish(badge, "Ada")
+    assert (await simulated_mesh.until(lambda: panel.bridge.graph.latest(badge))).value == "Ada"

@@ -16,6 +16,7 @@ from mesh.tests.support.arriving import LEVEL, arrives
 from mesh.tests.support.logins import joined
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.sealed_routes import VAULT, signed
+from mesh.tests.support.shreddable import make_shreddable
 from mesh.tests.support.voting import NAMES, WAIT_S, Voters
 from mesh.tests.support.waiting import until
 from meshfold.consensus import Fence
@@ -58,6 +59,7 @@ async def shredded_and_revoked(mesh: LocalMesh, hub: Node, edge: Node) -> None:
 async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> None:
     """The same, by an operator that is here."""
     ask = parts_of(operator).voter_client.ask
+    await make_shreddable(operator, VAULT)
     await edge.bridge.share(VAULT).ready(WAIT_S)
     await hub.bridge.read(VAULT).ready(WAIT_S)
     await ask(KEY_ROTATE, RotateKey(">"), WAIT_S)

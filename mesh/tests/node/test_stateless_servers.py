@@ -10,6 +10,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.shreddable import rules_for
 from meshfold.core.errors import (
     ConfigError,
     EncodeError,
@@ -177,12 +178,12 @@ async def test_a_node_that_may_not_read_the_earlier_numbers_says_so(simulated_me
     assert "cannot detect reused sequence numbers" in (await simulated_mesh.command("status")).out
 
 
-async def test_a_route_is_shreddable_on_a_node_that_does_not_declare_that(
+async def test_a_route_becomes_shreddable_on_a_running_node(
     simulated_mesh: SimulatedMesh,
 ) -> None:
-    """The HTTP API builds its routes from the catalog, which does not have this option."""
     a, b = await simulated_mesh.start("a", "b")
-    await a.publish(mf.route(ORDERS.text, int, retention="1d", shreddable=True), 0, until="broker")
+    await a.publish(ORDERS, 0, until="broker")
+    await simulated_mesh.apply(RULES + rules_for(ORDERS))
     await simulated_mesh.advance("10s")
     await append(b, 1)
     assert parts_of(b).store.routes.log.uses_shreddable_route, "segments would keep shredded rows on disk"

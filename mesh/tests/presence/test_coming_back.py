@@ -9,6 +9,7 @@ import pytest
 
 from mesh.tests.support.absences import check_flow, switch_off_for
 from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.shreddable import rules_for
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked, TransportClosed
 from meshfold.mesh import Node
@@ -19,7 +20,7 @@ from meshfold_testing.broker.accounts import Account
 
 pytestmark = pytest.mark.slow
 
-SECRET = route("edge", "vault", "secret", schema=Schema.str(), shreddable=True)
+SECRET = route("edge", "vault", "secret", schema=Schema.str())
 
 
 async def test_a_login_that_is_refused_at_a_reconnect_leads_to_a_new_one_at_once(
@@ -155,6 +156,7 @@ async def test_a_clone_that_has_never_heard_the_other_copy_stores_nothing_until_
 
 async def test_an_image_from_before_a_new_wrapping_key_comes_back(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
+    await mesh.apply(rules_for(SECRET))
     await mesh.stop(await mesh.start("edge"))
     mesh.clone("edge", "image")
     edge = await mesh.start("edge")

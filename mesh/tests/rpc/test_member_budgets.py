@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,7 +12,7 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.raw_calls import raw_call
-from meshfold.core.errors import ConfigError, QueueFull, TooLarge
+from meshfold.core.errors import ConfigError, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_mesh.protocol.call import NOTHING
@@ -27,13 +26,11 @@ from meshfold_mesh.protocol.consumers import (
 )
 from meshfold_mesh.protocol.contacts import CONTACTS, FindContacts
 from meshfold_mesh.protocol.discovery import CLOCK
-from meshfold_mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
 from meshfold_mesh.protocol.limits import (
     LINK_LIMITS,
     OPEN_CALLS,
     REQUEST_WORK,
     ROLE_LIMITS,
-    SHREDDABLE_ROUTES,
 )
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.rules import parse_rules
@@ -127,18 +124,6 @@ async def test_placeholders_cost_a_voter_only_their_matches_which_are_charged(me
         add.reset_mock()
         await guest.admin.query(CONTACTS, FindContacts([], [f"d {live}"] * 64))
         assert sum(call.args[1] for call in add.call_args_list) > 64 * 20
-
-
-async def test_concurrent_requests_do_not_exceed_the_shreddable_routes(mesh: SimulatedMesh) -> None:
-    guest = await mesh.start("guest")
-    requests = [DeclareShreddable(mf.route(f"guest/f{number}/s", int).address) for number in range(5)]
-    with patch(
-        "meshfold_mesh.voter.policy.policy_store.SHREDDABLE_ROUTES", replace(SHREDDABLE_ROUTES, amount=2)
-    ):
-        results = await asyncio.gather(
-            *(guest.admin.query(KEY_DECLARE, request) for request in requests), return_exceptions=True
-        )
-    assert sum(isinstance(result, QueueFull) for result in results) == 3
 
 
 async def test_replicas_do_not_multiply_the_key_rotations_of_a_member(mesh: SimulatedMesh) -> None:

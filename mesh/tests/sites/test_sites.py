@@ -273,26 +273,6 @@ def test_mirrors_of_different_routes_and_sites_differ() -> None:
 
 
 @pytest.mark.slow
-async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
-    tmp_path: Path, relay: str
-) -> None:
-    async with pair(tmp_path, relay) as (oslo, bergen), end(oslo):
-        folder = folder_of(oslo, bergen)
-
-        def backlog() -> int:
-            return sum(row.backlog for row in sites.status(folder).routes)
-
-        async with oslo.node("edge") as edge:
-            await store(edge, edge.bridge.share(COUNTS), [1])
-            await eventually(lambda: backlog() == 1)
-        async with oslo.node("edge") as edge:
-            personal = route("edge", "line", "counts", schema=Schema.int(), shreddable=True, retention="7d")
-            await store(edge, edge.bridge.share(personal), [2])
-            await eventually(lambda: backlog() > 1 or "it is shreddable" in str(sites.status(folder)))
-        assert backlog() == 1
-
-
-@pytest.mark.slow
 async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
     tmp_path: Path, relay: str
 ) -> None:

@@ -14,7 +14,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 
 WAIT_S = 30.0
 FLOW = route("edge", "line", "flow", schema=Schema.int())
-VAULT = route("edge", "line", "vault", schema=Schema.int(), shreddable=True)
+VAULT = route("edge", "line", "vault", schema=Schema.int())
 READING = Action.META_READ | Action.PAYLOAD_OPEN
 
 

@@ -283,7 +283,7 @@ async def test_a_delegated_grant_that_was_only_shown_in_passing_is_ended_too(
 
 async def test_a_shreddable_route_below_an_expired_prefix_gets_new_keys(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
-        await control_of(hub).policy_store.declare_shreddable(LEVEL.addr)
+        await control_of(hub).policy_store.make_shreddable([LEVEL.addr])
         grant = await issue(mesh, operator, outsider_of(mesh), BELOW_EDGE)
         set_clock(hub, LATER_S)
         await ended(hub, grant)

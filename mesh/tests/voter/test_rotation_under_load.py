@@ -13,12 +13,12 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from mesh.tests.support.node_parts import control_of, parts_of
 from mesh.tests.support.open_broker import wide_open
 from mesh.tests.support.sealed_routes import FLOW, VAULT, WAIT_S, delivered, lost, signed
+from mesh.tests.support.shreddable import make_shreddable, rules_for
 from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import (
     FrameRejected,
     KeyMissing,
-    QueueFull,
     TransportTimeout,
     WiringError,
 )
@@ -27,7 +27,6 @@ from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.policy_sync import WRAP_OVERLAP_S
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.grants import (
     GRANT_ISSUE,
@@ -37,16 +36,15 @@ from meshfold_mesh.protocol.grants import (
     RevokeGrant,
 )
 from meshfold_mesh.protocol.keys import (
-    KEY_DECLARE,
     KEY_LIST,
     KEY_ROTATE,
     KEY_SHRED,
-    DeclareShreddable,
     RotateKey,
     ShredKey,
 )
 from meshfold_mesh.protocol.paging import PageQuery
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_security import Keyring
 from meshfold_security.policy_record import GRACE_MS
 from meshfold_security.wrap_record import WrapRecord
@@ -328,6 +326,8 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
     monkeypatch.setattr("meshfold_mesh.voter.key_handlers.CONFIRM_S", WAIT_S)
     monkeypatch.setattr("meshfold_mesh.voter.key_handlers.CONFIRM_TRIES", int(5 * WAIT_S))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        await make_shreddable(operator, VAULT)
+        await until(lambda: all(parts_of(node).trust.is_shreddable(VAULT) for node in (hub, edge)))
         await edge.bridge.share(VAULT).ready(WAIT_S)
         await hub.bridge.read(VAULT).ready(WAIT_S)
         edge.bridge.graph.publish(VAULT, 7)
@@ -372,6 +372,7 @@ async def test_who_was_away_when_a_voter_replaced_its_wrapping_key_is_told_the_n
     mesh: LocalMesh,
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        await make_shreddable(operator, VAULT)
         async with mesh.node("edge") as edge:
             await edge.bridge.share(VAULT).ready(WAIT_S)
         before = parts_of(hub).me.identity.wrap_pub
@@ -505,24 +506,13 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
             await listener.close()
 
 
-async def test_a_member_that_declares_all_it_can_stops_no_revocation(
+async def test_a_full_record_takes_a_revocation_and_further_shreddable_routes(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "meshfold_mesh.voter.policy.policy_store.SHREDDABLE_ROUTES",
-        replace(limits.SHREDDABLE_ROUTES, amount=8),
-    )
-    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        declared = 0
-        with pytest.raises(QueueFull, match="edge has exceeded its budget of 8"):
-            for number in range(100):
-                address = route("edge", "greedy", str(number), schema=Schema.int()).address
-                await parts_of(edge).voter_client.ask(KEY_DECLARE, DeclareShreddable(address), WAIT_S)
-                declared += 1
-        assert declared == 8
-        # Others have their own places, and a full record takes a revocation that replaces every key.
-        own = route("hub", "vault", "one", schema=Schema.int()).address
-        await parts_of(hub).voter_client.ask(KEY_DECLARE, DeclareShreddable(own), WAIT_S)
+    async with mesh.node("hub") as hub, mesh.node("edge"), mesh.node("operator") as operator:
+        routes = [route("edge", "greedy", str(number), schema=Schema.int()) for number in range(8)]
+        await make_shreddable(operator, *routes)
+        await until(lambda: parts_of(hub).sealing.keyring.epochs.outside(routes[0].addr.tokens))
         size = parts_of(hub).sealing.keyring.epochs.size_bytes
         monkeypatch.setattr("meshfold_security.epochs.ROTATIONS_BYTES_MAX", size)
         rows = (await operator.admin.query(GRANT_LIST, PageQuery(), node="hub")).grants
@@ -533,3 +523,5 @@ async def test_a_member_that_declares_all_it_can_stops_no_revocation(
         ).change.policy_epoch == before + 1
         epochs = (await operator.admin.query(KEY_LIST, NOTHING, node="hub")).epochs
         assert sorted(row.epoch for row in epochs if "greedy" in row.node) == [1] * 8 + [2] * 8
+        await operator.admin.query(RULES_APPLY, RulesText(rules_for(*routes, VAULT)), timeout=WAIT_S)
+        await until(lambda: parts_of(hub).trust.is_shreddable(VAULT))

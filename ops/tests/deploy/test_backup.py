@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from mesh.tests.support.separate_folders import LOCK, founded
+from mesh.tests.support.shreddable import rules_for
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold.testing import SimulatedMesh
@@ -125,7 +126,8 @@ async def test_a_retirement_is_saved_soon_and_a_shredded_key_leaves_the_backups(
 ) -> None:
     mesh = simulated_mesh
     edge, _ = await mesh.start("edge", "guest")
-    secret = route("edge", "line", "secret", schema=Schema.int(), shreddable=True)
+    secret = route("edge", "line", "secret", schema=Schema.int())
+    await mesh.apply(rules_for(secret))
     await edge.bridge.share(secret).ready()
     await mesh.skip(2 * BACKUP_CHECK_S)
     (first,) = backups_of(mesh)

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import meshfold as mf
 from meshfold.core import LazyPayloadSource
@@ -33,7 +33,8 @@ class HostilePayloads:
         self._sent = sent
 
     async def publish(self, node: mf.Node) -> None:
-        for route in (LITRES, LEVEL, PULSE, *[CURVE] * EVENTS_EACH_ROUND):
+        routes: list[mf.Route[Any]] = [LITRES, LEVEL, PULSE, *[CURVE] * EVENTS_EACH_ROUND]
+        for route in routes:
             own = route.of(THIEF).with_options(lazy_bytes=LAZY_BYTES_MAX)
             source = LazyPayloadSource(partial(bytes, self._dice.choice(_CONTENTS)))
             with contextlib.suppress(MeshfoldError):

@@ -76,7 +76,6 @@ class RouteEntry(_Base, frozen=True):
     address: str
     schema: dict[str, Any]
     secrecy: str = "sealed"
-    shreddable: bool = False
     retention: RetentionEntry | None = None
     taints: list[str] | None = None
     lazy_bytes: int | None = None

@@ -191,7 +191,7 @@ class Plan:
         known = route_of(graph, parsed.tag)
         if known is None:
             secrecy: Any = entry.secrecy
-            known = Route(parsed, Schema.from_descriptor(entry.schema), secrecy, entry.shreddable)
+            known = Route(parsed, Schema.from_descriptor(entry.schema), secrecy)
             known = known.with_options(lazy_bytes=entry.lazy_bytes)
             declare(graph, known)
         before = retention_of(graph, known)

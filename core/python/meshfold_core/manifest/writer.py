@@ -93,7 +93,6 @@ def write_manifest(features: Features) -> Manifest:
                 # As it is read again: a default in a shape can be a tuple.
                 json.loads(json.dumps(r.schema.descriptor())),
                 r.secrecy,
-                r.shreddable,
                 _retention(graph, r),
                 _bound(graph, r),
                 r.lazy_bytes,

@@ -81,7 +81,6 @@ class Route(RouteBase, Generic[T]):
     addr: Address
     schema: Schema[T]
     secrecy: Secrecy
-    shreddable: bool
     _declared: _Declared
 
     def __new__(
@@ -89,7 +88,6 @@ class Route(RouteBase, Generic[T]):
         addr: Address,
         schema: Schema[T],
         secrecy: Secrecy = "sealed",
-        shreddable: bool = False,
         declared: _Declared = _LIVE,
     ) -> Route[T]:
         if secrecy == "group" and addr.placeholders:
@@ -98,17 +96,10 @@ class Route(RouteBase, Generic[T]):
                 fix='use secrecy="sealed"',
                 item="secrecy",
             )
-        if declared.local and shreddable:
-            raise WiringError(
-                f"{addr.short} is encrypted with a key of its node, which cannot be shredded",
-                fix="omit local= or shreddable=",
-                item="local",
-            )
         self = super().__new__(cls, addr.tag, addr.home_tag, schema.kind, schema, addr.short)
         self.addr = addr
         self.schema = schema
         self.secrecy = secrecy
-        self.shreddable = shreddable
         self._declared = declared
         return self
 
@@ -248,11 +239,11 @@ class Route(RouteBase, Generic[T]):
             self.latest,
             lazy_bytes=self.lazy_bytes,
         )
-        return Route(self.addr.at_site(site), self.schema, self.secrecy, False, declared)
+        return Route(self.addr.at_site(site), self.schema, self.secrecy, declared)
 
     def at(self, address: Address) -> Route[T]:
         """Return a copy of this route with a different address."""
-        return Route(address, self.schema, self.secrecy, self.shreddable, self._declared)
+        return Route(address, self.schema, self.secrecy, self._declared)
 
     def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
         """Return a copy of this route with different storage options.
@@ -266,7 +257,7 @@ class Route(RouteBase, Generic[T]):
         :raises WiringError: if an option is invalid; see `route`
         """
         merged: dict[str, Any] = {**self._declared._asdict(), **options}
-        return Route(self.addr, self.schema, self.secrecy, self.shreddable, _validate(**merged))
+        return Route(self.addr, self.schema, self.secrecy, _validate(**merged))
 
     @classmethod
     def parse(cls, text: str, schema: Schema[T]) -> Route[T]:
@@ -290,10 +281,10 @@ class Route(RouteBase, Generic[T]):
         :raises WiringError: if the stream is empty, reserved or too long
         """
         addr = replace(self.addr.at_home, stream=escape_token(stream))
-        return Route(addr, schema, self.secrecy, self.shreddable)
+        return Route(addr, schema, self.secrecy)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.addr, self.schema, self.secrecy, self.shreddable, self._declared)
+        return type(self), (self.addr, self.schema, self.secrecy, self._declared)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Route) and other.addr == self.addr and other.schema.id == self.schema.id
@@ -310,7 +301,6 @@ class _Options(_StorageOptions, total=False):
     layer: str
     variant: str
     secrecy: Secrecy
-    shreddable: bool
     site: str | None
 
 
@@ -338,6 +328,7 @@ def route(
     {
         **dict.fromkeys(("key", "key_by"), "pass `key` to `publish`, or `keys` to `publish_many`"),
         **dict.fromkeys(("time", "timestamp"), "pass `time` to `publish`, or `times` to `publish_many`"),
+        "shreddable": "list the route in the table [shreddable] of rules.toml",
     }
 )
 def route(  # pyright: ignore[reportInconsistentOverload]
@@ -356,7 +347,6 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     layer: str = "logical",
     variant: str = "meta",
     secrecy: Secrecy = "sealed",
-    shreddable: bool = False,
     site: str | None = None,
 ) -> Route[Any]:
     """Declare a route: a typed address for events, comparable to a topic in Kafka or a subject in NATS.
@@ -404,8 +394,6 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         without signing, which is cheaper but lets any reader of the route forge frames, so both the owner and
         the reader must declare it. `none` sends plaintext and taints events TRUST_PLAINTEXT. In a closed
         mesh, `group` and `none` need a line in the table `[secrecy]` of the rules
-    :param shreddable: use random keys instead of derived ones,
-        so that `meshfold key shred` can make an epoch unreadable
     :param site: the remote site that owns the route, or `*` for all remote sites; see `Route.at_site`
     :raises WiringError: if a part is missing, empty, reserved or too long, or an option is unknown or invalid
     :raises SchemaMismatch: if the type is not supported
@@ -426,7 +414,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         max_age=max_age,
         lazy_bytes=lazy_bytes,
     )
-    made = Route(address, as_schema(schema), secrecy, shreddable, declared)
+    made = Route(address, as_schema(schema), secrecy, declared)
     return made if site is None else made.at_site(site)
 
 

@@ -231,12 +231,6 @@ class PayloadPlane:
     def publish_bytes(self, graph: Kernel, data: bytes, envelope: Envelope) -> Event[Any]:
         """Write a payload to the store, and publish its event; see `Payloads.publish_value`."""
         self.check_size(len(data))
-        if self.route.shreddable and not self.stores_all:
-            raise WiringError(
-                f"{self.route.text} is shreddable, but the payload store is not encrypted",
-                fix="publish the value itself, or accept that with the retention separate_store",
-                item=self.route.text,
-            )
         index = ChunkIndex.of(chunks_of(data), os.urandom(16))
         reference = self._chunked_reference(graph, index.root.hex())
         return self._publish_stored(graph, reference, index, (data,), envelope)

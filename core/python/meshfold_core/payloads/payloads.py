@@ -58,6 +58,10 @@ class RemotePayloads(Protocol):
         """Record that a producer has sent a payload that is not valid. Thread-safe."""
         ...
 
+    def is_shreddable(self, route: Route[Any]) -> bool:
+        """Return whether the rules of the mesh make a route shreddable."""
+        ...
+
     def check_thread(self) -> None:
         """Check that the current thread may block on a chunk.
 
@@ -144,7 +148,15 @@ class Payloads:
         """
         data = r.encode_value(value)
         check_declared_size(r, len(data))
-        return self._plane(r).publish_bytes(self._graph, data, envelope)
+        plane = self._plane(r)
+        remote = self._root._state.remote
+        if remote is not None and remote.is_shreddable(r) and not plane.stores_all:
+            raise WiringError(
+                f"{r.text} is shreddable, but the payload store is not encrypted",
+                fix="publish the value itself, or accept that with the retention separate_store",
+                item=r.text,
+            )
+        return plane.publish_bytes(self._graph, data, envelope)
 
     def publish_file(self, r: Route[T], path: PathLike[str] | str, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish an event whose payload is a file. Readers fetch the ranges that they read.

@@ -123,7 +123,7 @@ class WriteBinding(Generic[I, O]):
         """
         address = replace(self.request.addr, plane="read", layer="logical", variant="meta")
         schema = state_schema(self.request.schema, self.reported.schema)
-        return self._stored(Route(address, schema, shreddable=self.request.shreddable))
+        return self._stored(Route(address, schema))
 
     def _stored(self, r: Route[Any]) -> Route[Any]:
         return r.with_options(retention=self.retention, latest=True, linger=STATE_LINGER)

@@ -37,7 +37,7 @@ class SchemalessRoute(Route[Any]):
     @classmethod
     def like(cls, route: Route[Any]) -> SchemalessRoute:
         """Return one with the address and the options of a route."""
-        return cls(route.addr, route.schema, route.secrecy, route.shreddable, route._declared)  # pyright: ignore[reportPrivateUsage]
+        return cls(route.addr, route.schema, route.secrecy, route._declared)  # pyright: ignore[reportPrivateUsage]
 
 
 def reads_all_of(reader: Schema[Any], writer: Schema[Any]) -> bool:
@@ -103,7 +103,7 @@ class FollowedSchema:
 
     def _use(self, schema: Schema[Any]) -> Route[Any]:
         given = self._given
-        self.route = Route(given.addr, schema, given.secrecy, given.shreddable, given._declared)  # pyright: ignore[reportPrivateUsage]
+        self.route = Route(given.addr, schema, given.secrecy, given._declared)  # pyright: ignore[reportPrivateUsage]
         self._forget()
         return self.route
 

@@ -85,6 +85,13 @@ class ConnectorRegistry:
         for owned in (route, *sides, *device):
             self._trust.require(Action.OWN, owned)
             self._trust.secrecy.require(owned)
+        refused = refused_route(route)
+        if self._trust.is_shreddable(route) and not self._trust.is_shreddable(refused):
+            raise WiringError(
+                f"{route.text} is shreddable, but not {refused.text}, which has the records that it rejects",
+                fix=f'add "{refused.text}" to the table [shreddable] of rules.toml',
+                item=refused.text,
+            )
         shares = [self._durable_share(output) for output in (route, *sides)]
         election = self._election(election_of(options.name)) if options.failover else None
         if options.failover:

@@ -56,6 +56,6 @@ def _schema(record: type) -> Schema[Any]:
 
 def _companion(into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:
     address = replace(into.addr, stream=f"{into.addr.stream}-{suffix}")
-    return Route(address, schema, into.secrecy, into.shreddable).with_options(
+    return Route(address, schema, into.secrecy).with_options(
         retention=into.retention, retention_bytes=SIDE_BYTES, local=into.local
     )

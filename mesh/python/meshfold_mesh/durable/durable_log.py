@@ -197,6 +197,7 @@ class DurableLog:
         self._quota_trackers: dict[str, QuotaTracker] = {}
         #: Whether this node has written or read a shreddable route since it started.
         self.uses_shreddable_route = False
+        self.is_shreddable = self._rule.is_shreddable
 
     def _quota_tracker(self, address: str) -> QuotaTracker:
         account = account_of(address, self._me.name)
@@ -240,7 +241,6 @@ class DurableLog:
         :raises TransportTimeout, NoQuorum: if the voters or the broker do not respond
         """
         await self._connection.wait_for_login()
-        await self._rule.declare_keys(route)
         query = declaration_of(route, delivery, retention, token, must_match=must_match)
         appends = route.address in self.appended
         return await self._declare(structs.replace(query, appends=appends, membership=self._me.membership))
@@ -276,7 +276,7 @@ class DurableLog:
 
     def forbids_drafts(self, route: Route[Any]) -> bool:
         """Return whether a batch must wait for its keys, because shredding does not erase a draft's key."""
-        return self._rule.is_shreddable(route) and self.policy_sync.hears_voters
+        return self.is_shreddable(route) and self.policy_sync.hears_voters
 
     def may_seal(self, route: Route[Any], stamp: int) -> bool:
         """Return whether the policy is recent enough, and the keys for a timestamp are here.
@@ -345,7 +345,7 @@ class DurableLog:
         :param is_of_source: whether the events are the readings of a source
         :raises TooLarge: if it has more than 64 MiB
         """
-        self.uses_shreddable_route |= self._rule.is_shreddable(route)
+        self.uses_shreddable_route |= self.is_shreddable(route)
         is_plain = self.secrecy.of(route) == "none"
         fields: BatchFields = {
             "schema_id": schema_id or route.schema.id,
@@ -594,7 +594,7 @@ class DurableLog:
             `progress`, the events that the store has lost of these are a gap until they are refilled
         :param counts_rejections: False if another reader is going to read the same frames
         """
-        self.uses_shreddable_route |= any(map(self._rule.is_shreddable, routes))
+        self.uses_shreddable_route |= any(map(self.is_shreddable, routes))
         for route in routes:
             self.require_local(route)
         start = offset or ReaderOffset()

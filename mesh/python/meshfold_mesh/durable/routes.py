@@ -145,6 +145,9 @@ class DurableRoutes:
         policy = FlowPolicy("propagate", flow.credit_class if flow else None, "none", "queued", overflow)
         # Readers of an earlier bridge do not request the route again.
         is_first = route.address not in self._bridges.outgoing
+        if route.local and self.log.is_shreddable(route):
+            what = f"{route.text} is shreddable, but a local route is encrypted with a key of its node"
+            raise WiringError(what, fix="omit local=", item="local")
         if route.local:
             self.log.require_local(route)
             beside = None

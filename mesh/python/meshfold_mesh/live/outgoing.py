@@ -152,8 +152,7 @@ class OutgoingBridge(Publisher):
     async def _run(self, connection: BrokerConnection, announcer: Announcer) -> None:
         """Prepare for the first frame.
 
-        The broker must allow publishing, the readers must know the owner, and a shreddable route must have
-        its own keys.
+        The broker must allow publishing, and the readers must know the owner.
         """
         if not self._rule.policy_sync.is_online:
             # Let the program continue. Its events wait in the queue, as in any outage.
@@ -174,7 +173,6 @@ class OutgoingBridge(Publisher):
         await announcer.announced(self._address)
         if self._on_demand and self._audience.has_reader(self._address):
             self.reader_asked(metadata=False)
-        await self._rule.declare_keys_with_retry(self.route)
         if self._credit is not None:
             self._scope.defer(self._credit.close)
             await self._credit.start(self._on_credit)

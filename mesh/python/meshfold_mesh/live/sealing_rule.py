@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from typing import Any
 
 from meshfold_core.errors import KeyMissing
 from meshfold_core.model.route import Route
-from meshfold_mesh.member.connection import RETRY_S
 from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.secrecy import SecrecyPolicy
-from meshfold_mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
-from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_security import Keyring
 
 __all__ = ("SealingRule",)
@@ -24,13 +19,10 @@ class SealingRule:
     available.
     """
 
-    def __init__(
-        self, keyring: Keyring, policy_sync: PolicySync, voter_client: VoterClient, secrecy: SecrecyPolicy
-    ) -> None:
+    def __init__(self, keyring: Keyring, policy_sync: PolicySync, secrecy: SecrecyPolicy) -> None:
         self._secrecy = secrecy
         self._keyring = keyring
         self.policy_sync = policy_sync
-        self._voter_client = voter_client
         #: the grace periods of routes that have their own, by address
         self._grace_ms: dict[str, int] = {}
         #: For each shared address: the keyring revision and the time range for which its keys were found.
@@ -51,27 +43,9 @@ class SealingRule:
         """Invalidate the cached key lookup of a route, because it is shared again."""
         self._keyed.pop(route.address, None)
 
-    async def declare_keys(self, route: Route[Any]) -> None:
-        """Request keys from the voters for a shreddable route that has none of its own.
-
-        It raises the errors of `VoterClient.ask`.
-        """
-        if self._misses_own_keys(route):
-            await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
-
-    async def declare_keys_with_retry(self, route: Route[Any]) -> None:
-        """Call `declare_keys`, and retry for as long as no voter responds."""
-        while True:
-            with contextlib.suppress(*TRANSIENT):
-                return await self.declare_keys(route)
-            await asyncio.sleep(RETRY_S)
-
     def is_shreddable(self, route: Route[Any]) -> bool:
-        """Return whether a route is shreddable, even if only another node has declared that."""
-        return route.shreddable or self._keyring.epochs.outside(route.addr.tokens)
-
-    def _misses_own_keys(self, route: Route[Any]) -> bool:
-        return route.shreddable and not self._keyring.epochs.outside(route.addr.tokens)
+        """Return whether a route has keys outside the tree."""
+        return self._keyring.epochs.outside(route.addr.tokens)
 
     def in_grace(self, route: Route[Any]) -> bool:
         """Return whether a voter confirmed the policy within the grace periods of both the mesh and the
@@ -89,9 +63,6 @@ class SealingRule:
         revision, from_ms, until_ms = self._keyed.get(route.addr.text, (-1, 0, 0))
         if revision == keyring.revision and from_ms <= at_ms < until_ms:
             return True
-        if self._misses_own_keys(route):
-            self.policy_sync.request_keys()
-            return False
         try:
             for key_class in ("m", "d"):
                 keyring.key_for(key_class, route.addr, at_ms)

@@ -144,6 +144,10 @@ class MeshTrust:
             for capability in grant.capabilities
         )
 
+    def is_shreddable(self, route: Route[Any]) -> bool:
+        """Return whether the rules make a route shreddable, as far as this node knows the policy."""
+        return self.policy.record.epochs.outside(route.addr.tokens)
+
     def require(self, action: Action, route: Route[Any]) -> None:
         """Check that `allows` is true, and record a denial otherwise.
 

@@ -375,7 +375,7 @@ class Session:
         )
         retained = RetainedClient(scope.child("retained values"), requester, trust.directory)
         RetainedServer(me, trust, responder, bridges)
-        rule = SealingRule(self.sealing.keyring, self.policy_sync, self.voter_client, self.trust.secrecy)
+        rule = SealingRule(self.sealing.keyring, self.policy_sync, self.trust.secrecy)
         self.bridge_factory = BridgeFactory(
             me=me,
             trust=trust,

@@ -97,7 +97,7 @@ class DeclaredRoute(Record, frozen=True, kw_only=True):
                 retention_events=limits.events,
                 latest=self.storage == "history_and_latest",
             )
-        return LookedUpRoute(address, route.schema, route.secrecy, False, route._declared)  # pyright: ignore[reportPrivateUsage]
+        return LookedUpRoute(address, route.schema, route.secrecy, route._declared)  # pyright: ignore[reportPrivateUsage]
 
 
 class LiveRoute(ChangeRequest, frozen=True):

@@ -16,11 +16,9 @@ from meshfold_security.key_tree import path_of
 
 __all__ = (
     "EARLIER_KEY",
-    "KEY_DECLARE",
     "KEY_LIST",
     "KEY_ROTATE",
     "KEY_SHRED",
-    "DeclareShreddable",
     "EarlierKey",
     "EpochList",
     "EpochRow",
@@ -71,12 +69,6 @@ class Rotation(Record, frozen=True):
     since_ms: int
     #: the number of key packets that were sent for it
     packets: int
-
-
-class DeclareShreddable(ChangeRequest, frozen=True):
-    """Names the address of a route that the sender owns."""
-
-    route: str
 
 
 class ShredKey(ChangeRequest, frozen=True):
@@ -167,17 +159,6 @@ KEY_ROTATE: Final = Call(
     repeatable=True,
     changes_mesh=True,
     access=Access(Administers("rotate keys", Derived("`route`", _rotated_patterns))),
-)
-KEY_DECLARE: Final = Call(
-    "key_declare",
-    DeclareShreddable,
-    Empty,
-    answered_by="leader",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=True,
-    work=5000,
-    access=Access(OnRoutes(Action.OWN, "route")),
 )
 #: The voter waits for a confirmation from every running grantee.
 KEY_SHRED: Final = Call(

@@ -41,7 +41,6 @@ __all__ = (
     "REWIND_RECORD_BYTES",
     "ROLE_LIMITS",
     "ROUTES",
-    "SHREDDABLE_ROUTES",
     "SITE_ADMISSIONS",
     "SITE_CALLS",
     "SITE_CALL_BYTES",
@@ -142,15 +141,6 @@ FAILOVER_CONSUMERS: Final = _of_role(
         "consumers with failover",
         256,
         fix="declare some on other nodes",
-        error=QueueFull,
-    )
-)
-SHREDDABLE_ROUTES: Final = _of_role(
-    Limit(
-        "shreddable_routes",
-        "shreddable routes",
-        64,
-        fix="declare fewer routes with shreddable=True",
         error=QueueFull,
     )
 )

@@ -13,6 +13,8 @@ from meshfold_mesh.rules.lines import Place
 __all__ = ("parse_budgets",)
 
 AMOUNT_MAX: Final = 2**50
+#: Saved rules of format level 3 can name this budget, which no longer exists.
+_REMOVED: Final = "shreddable_routes"
 
 
 def parse_budgets(
@@ -24,7 +26,8 @@ def parse_budgets(
     :raises ConfigError: if a budget is unknown, or its value is invalid or below the default
     """
     place = (*place, "budgets")
-    table = document.table(place, owner.get("budgets", {}), limits)
+    given = document.table(place, owner.get("budgets", {}))
+    table = document.table(place, {name: given[name] for name in given if name != _REMOVED}, limits)
     return tuple(
         (name, _amount(document, (*place, name), value, limits[name])) for name, value in table.items()
     )

@@ -22,6 +22,7 @@ from meshfold_mesh.rules.link_parser import parse_link
 from meshfold_mesh.rules.reserved_names import reject_reserved_name
 from meshfold_mesh.rules.roles import MeshRules, Permission, Role
 from meshfold_mesh.rules.secrecy import parse_secrecy
+from meshfold_mesh.rules.shreddable import parse_shreddable
 from meshfold_mesh.rules.streams import parse_streams
 from meshfold_mesh.rules.verbs import VERBS
 from meshfold_security.policy_record import RaisedBudget
@@ -75,7 +76,9 @@ def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
 class _Parser(Document):
     def rules(self, document: dict[str, Any]) -> MeshRules:
         self.table(
-            (), document, ("closed", "roles", "nodes", "variables", "links", "secrecy", "streams", "checks")
+            (),
+            document,
+            ("closed", "roles", "nodes", "variables", "links", "secrecy", "shreddable", "streams", "checks"),
         )
         if not self.typed(("closed",), document.get("closed", True), bool):
             raise self.error(("closed",), "rules cannot open a mesh", "remove this line")
@@ -89,6 +92,7 @@ class _Parser(Document):
             links=tuple(parse_link(self, *link) for link in links.items()),
             closed="closed" in document,
             secrecy=parse_secrecy(self, document.get("secrecy", {})),
+            shreddable=parse_shreddable(self, document.get("shreddable", {})),
             streams=parse_streams(self, document.get("streams", {})),
             variables=parse_variables(self, document.get("variables", {})),
         )

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
-from meshfold_core.model.address import escape_token
+from meshfold_core.model.address import Address, escape_token
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.link_table import LinkTable, for_site
@@ -147,6 +147,8 @@ class MeshRules:
     closed: bool = False
     #: the table `[secrecy]`, sorted
     secrecy: tuple[SecrecyRule, ...] = ()
+    #: the table `[shreddable]`
+    shreddable: tuple[Address, ...] = ()
     streams: StreamRules = field(default_factory=StreamRules)
     #: the tables of `[variables]`, by the name of their nodes
     variables: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]], hash=False)

@@ -25,14 +25,12 @@ from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.credentials import SHREDDED, ShreddedEpoch
 from meshfold_mesh.protocol.keys import (
-    KEY_DECLARE,
     KEY_LIST,
     KEY_ROTATE,
     KEY_SHRED,
-    DeclareShreddable,
     EpochList,
     EpochRow,
     RotateKey,
@@ -96,7 +94,6 @@ class KeyHandlers:
         handlers.serve(KEY_LIST, self.listing)
         handlers.serve(KEY_ROTATE, self.rotate)
         handlers.serve(KEY_SHRED, self.shred)
-        handlers.serve(KEY_DECLARE, self.declare)
         handlers.serve(NODE_DECIDE, self.decide)
 
     def start(self, scope: Scope) -> None:
@@ -190,12 +187,6 @@ class KeyHandlers:
             ".".join(last.path) or ">", last.epoch, last.activate_ms, self._store.packets - before
         )
         return SignedChange(rotation, record.encode())
-
-    async def declare(self, sender: Identity, request: DeclareShreddable) -> Empty:
-        """Handle `key_declare`: the owner of a route makes it shreddable."""
-        address = parse_address(request.route)
-        await self._store.declare_shreddable(address)
-        return NOTHING
 
     async def shred(self, sender: Identity, request: ShredKey) -> SignedChange[Shredding]:
         """Handle `key_shred`: erase an epoch of a shreddable route here and at every grantee.

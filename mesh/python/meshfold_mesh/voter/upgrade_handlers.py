@@ -34,6 +34,7 @@ from meshfold_mesh.protocol.upgrades import (
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.members.heard_members import HeardMembers
+from meshfold_mesh.voter.policy.shreddable_upgrade import list_shreddable_routes
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.member_registry import LEVELS
 from meshfold_security import Identity
@@ -136,6 +137,10 @@ class UpgradeHandlers:
             self._require_ready(status, force=request.force)
             await store.change(lambda record: replace(record, format_level=status.target))
             await store.publish()
+        # After the level, because an earlier release cannot read these rules. A repeated call completes it.
+        await list_shreddable_routes(
+            self._control.rules, store.record.epochs, sender.name, self._me.clock.now_ms()
+        )
         return SignedChange(structs.replace(status, level=store.record.format_level), store.record.encode())
 
     def _require_ready(self, status: UpgradeStatus, *, force: bool) -> None:

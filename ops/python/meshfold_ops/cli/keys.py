@@ -93,7 +93,7 @@ def rotate(call: Invocation, route: Target) -> None:
 @on_mesh
 def shred(
     call: Invocation,
-    route: Annotated[str, typer.Argument(help="a route declared with shreddable=True")],
+    route: Annotated[str, typer.Argument(help="a route of the table `shreddable` in the rules")],
     epoch: Annotated[int, typer.Argument(help="epoch to erase; see `meshfold key ls`", min=0, max=65_535)],
 ) -> None:
     """Erase a key epoch of a shreddable route at the voters and all grantees.

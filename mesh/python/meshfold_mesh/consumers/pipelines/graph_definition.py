@@ -315,6 +315,7 @@ class GraphDefinition(TaskDefinition):
                 shares=producer_shares(context, spec.name, checkpoints),
                 repeats=ResultRepeats.of(context, spec, checkpoints, supersedes=head.is_recomputing),
                 name_of=context.log.name_of,
+                is_shreddable=context.log.is_shreddable,
             )
         )
         context.me.apply_format_level(graph.graph)

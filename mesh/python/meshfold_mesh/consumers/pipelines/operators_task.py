@@ -361,6 +361,7 @@ class OperatorsTask(Task):
 
     def __init__(self, context: TaskContext, wiring: OperatorWiring, siblings: Sequence[bytes] = ()) -> None:
         super().__init__(context)
+        self._is_shreddable = context.is_shreddable
         self._is_cleared = False
         #: During a rewind: the parts that replace the rebuilt ones at its end.
         self._declared = RouteSelection(
@@ -617,7 +618,7 @@ class OperatorsTask(Task):
         parts = self._save_operators(rewrite)
         parts |= self._actors.save()
         for route in self._declared.current():
-            event = None if route.placeholders or route.shreddable else graph.latest(route)
+            event = None if route.placeholders or self._is_shreddable(route) else graph.latest(route)
             if event is not None and event.payload_size <= LATEST_BYTES_MAX:
                 parts[_LATEST + route.address] = described(route, pack_event(event))
         for route in filter(partial(published, graph), self._undeclared.current()):

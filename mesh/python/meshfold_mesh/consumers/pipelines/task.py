@@ -247,6 +247,8 @@ class TaskContext:
     #: the inputs that the previous version did not have, and those of them that no version has had
     new_inputs: Collection[Route[Any]] = ()
     unread_inputs: Collection[Route[Any]] = ()
+    #: whether the rules make a route shreddable
+    is_shreddable: Callable[[Route[Any]], bool] = lambda route: False
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,6 +95,7 @@ class TaskGraph:
         shares: ProducerShares | None = None,
         repeats: ResultRepeats | None = None,
         name_of: Callable[[bytes], str] = bytes.hex,
+        is_shreddable: Callable[[Route[Any]], bool] = lambda route: False,
     ) -> None:
         saved = checkpoints.state.parts if has_run(checkpoints.state.parts) else StoredParts()
         self.spec = spec
@@ -173,6 +174,7 @@ class TaskGraph:
                 producer_id.group,
                 self.new_inputs,
                 self.unread_inputs,
+                is_shreddable,
             )
         )
         # While it replays, readers still have to wait for the origins of its earlier state.

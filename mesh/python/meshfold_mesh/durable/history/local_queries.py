@@ -83,7 +83,7 @@ class LocalQueries:
     async def batches(self, sender: Identity, query: LocalRange) -> LocalPage:
         """Return the first batches of a range."""
         rows = self._outbox(sender, query)
-        route = Route(rows.address, Schema.bytes(), "sealed", False)
+        route = Route(rows.address, Schema.bytes())
         batches: list[LocalBatch] = []
         damaged = size_bytes = 0
         last = query.last

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.concurrency.blocking import reject_in_loop
@@ -26,6 +26,7 @@ from meshfold_core.errors import (
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.failure_policy import mark_unfetched
 from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, Fetch, index_bytes
 from meshfold_core.payloads.declared_size import check_declared_size, declared_size
 from meshfold_core.payloads.location import PayloadLocation
@@ -141,6 +142,10 @@ class PayloadClient:
     def source(self, location: PayloadLocation, timeout_s: float, *, is_charged: bool) -> Fetch:
         """Return a function that waits for a chunk of a payload."""
         return partial(self._wait, _Transfer(location, timeout_s, is_charged))
+
+    def is_shreddable(self, route: Route[Any]) -> bool:
+        """See `MeshTrust.is_shreddable`."""
+        return self._trust.is_shreddable(route)
 
     def report_invalid(self, location: PayloadLocation, reason: str) -> None:
         """Have `status` name the producer of a payload that is not valid. Thread-safe."""

@@ -141,6 +141,7 @@ class RuleGrants:
             await control.policy_store.lead()
             state = self._state()
             await self._publish_secrecy()
+            await control.policy_store.make_shreddable(control.rules.current.shreddable)
             await self._publish_gateways()
             await self._issue(await self.differences(control.rules.current))
             await self._revoke()

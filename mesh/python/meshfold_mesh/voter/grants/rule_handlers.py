@@ -41,6 +41,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
+from meshfold_mesh.voter.policy.shreddable_changes import check_shreddable
 from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.store.stream_changes import StreamChanges
 from meshfold_security import GrantStore, Identity
@@ -74,6 +75,7 @@ class RuleHandlers:
         self._book = book
         self._log = control.log
         self._rules = control.rules
+        self._policy_store = control.policy_store
         self._grants = grants
         self._rule_grants = rule_grants
         self._deciding = asyncio.Lock()
@@ -109,7 +111,8 @@ class RuleHandlers:
 
         All grants match the new rules on return.
 
-        :raises ConfigError: in the same cases as `parse_rules` and `StreamChanges.check`
+        :raises ConfigError: in the same cases as `parse_rules`, `check_shreddable` and
+            `StreamChanges.check`
         :raises VersionConflict: if the text was planned, and the mesh has changed since
         """
         async with self._deciding:
@@ -175,6 +178,7 @@ class RuleHandlers:
                 " every election. To close it, begin the rules with `closed = true`"
             )
         notes += _secrecy_changes(self._rules.current, rules)
+        notes += check_shreddable(self._policy_store.record.epochs, rules)
         notes += self._stream_changes.check(rules.streams)
         notes += [
             f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)

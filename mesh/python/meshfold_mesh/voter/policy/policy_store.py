@@ -15,18 +15,16 @@ from dataclasses import replace
 from typing import Final
 
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.errors import (
     ConfigError,
     FrameRejected,
     KeyMissing,
     NoQuorum,
-    QueueFull,
     TooLarge,
     WiringError,
 )
 from meshfold_core.logs import get_logger
-from meshfold_core.model.address import Address, unescape_token
+from meshfold_core.model.address import Address
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.control_log import Versioned
 from meshfold_core.record_codec import NEWEST_LEVEL
@@ -36,8 +34,6 @@ from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.reporting_rate import LOW_RATE_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.limits import SHREDDABLE_ROUTES
-from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.voter.policy.enrol_keys import CURRENT_KEY
 from meshfold_mesh.voter.policy.key_rotation import RotationPlan
@@ -87,8 +83,6 @@ PAST_PREFIX: Final = "epochs/"
 #: The maximum past rotations below the root that are retained. Older epochs of shreddable routes can no
 #: longer be read. All rotations of the root are retained.
 PAST_MAX: Final = 16_384
-#: Shreddable routes of all owners. Each has an entry in every policy record.
-DECLARED_MAX: Final = 512
 
 _log = get_logger("meshfold.mesh")
 
@@ -137,7 +131,6 @@ class PolicyStore:
         #: See `wait_for_turn`. It is also held from the creation of a members' key until its revocations are
         #: in force, so that the members that they exclude never receive it.
         self._serving = asyncio.Lock()
-        self._declaring = FairSemaphore(1)
         #: held from the decision that keys are too old until they are rotated, so that two causes trigger
         #: only one rotation
         self.choosing_rotations = asyncio.Lock()
@@ -542,29 +535,29 @@ class PolicyStore:
         await self.publish()
         return True
 
-    async def declare_shreddable(self, address: Address) -> PolicyRecord:
-        """Take a route out of the key tree.
+    async def make_shreddable(self, addresses: Iterable[Address]) -> None:
+        """Take routes out of the key tree, unless they are outside already.
 
-        Its keys are generated from now on, not derived, so they can be erased alone.
+        Their keys are generated from now on, not derived, so they can be erased alone.
         """
-        if self.record.epochs.outside(address.tokens):
-            return self.record
-        now_ms = self._me.clock.now_ms()
-
-        def declared(record: PolicyRecord) -> PolicyRecord:
-            if record.epochs.outside(address.tokens):
-                return record  # another query came first
-            rotation = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
-            return replace(record, epochs=record.epochs.with_rotation(rotation, now_ms))
-
         since = self.record.epochs
-        # Otherwise concurrent requests would all pass the check, and queue up in front of a revocation.
-        async with self._declaring.slot(member_of(unescape_token(address.owner))):
-            if not self.record.epochs.outside(address.tokens):
-                self._check_declared(address)
-            record = await self.change(declared)
+        paths = [address.tokens for address in addresses if not since.outside(address.tokens)]
+        if not paths:
+            return
+
+        def outside(record: PolicyRecord) -> PolicyRecord:
+            epochs = record.epochs
+            now_ms = self._me.clock.now_ms()
+            fresh = [self._next_outside(epochs, path, record.policy_epoch, now_ms) for path in paths]
+            try:
+                return replace(record, epochs=epochs.with_rotations(fresh, now_ms))
+            except FrameRejected:
+                # A new epoch of the root replaces those of all other nodes of the tree, which makes room.
+                root = self._next(epochs, (), record.policy_epoch, now_ms)
+                return replace(record, epochs=epochs.with_rotations((root, *fresh), now_ms))
+
+        await self.change(outside)
         await self._announce(since, members=False)
-        return record
 
     def listed(self) -> list[KeyRotation]:
         """The epochs of the record, and former ones that can still be shredded."""
@@ -579,23 +572,6 @@ class PolicyStore:
             *rotations,
         ]
 
-    def _check_declared(self, address: Address) -> None:
-        """Check that one more route may be declared shreddable.
-
-        :raises QueueFull: if its owner, or all owners together, have too many
-        """
-        paths = {rotation.path for rotation in self.record.epochs.rotations if rotation.shreddable}
-        member = member_of(unescape_token(address.owner))
-        own = sum(member_of(unescape_token(path[2])) == member for path in paths)
-        self._me.budgets.shared(SHREDDABLE_ROUTES).require(member, own + 1)
-        if len(paths) >= DECLARED_MAX:
-            raise QueueFull(
-                f"the mesh has {DECLARED_MAX} shreddable routes, and may not have more",
-                fix=SHREDDABLE_ROUTES.fix,
-                capacity=DECLARED_MAX,
-                route=address.short,
-            )
-
     async def shred(self, address: Address, epoch: int) -> PolicyRecord:
         """Make an epoch of a shreddable route unreadable.
 
@@ -607,7 +583,7 @@ class PolicyStore:
         if not self.record.epochs.outside(path):
             raise WiringError(
                 f"{address.short} derives its keys from the tree, so no epoch of it can be shredded alone",
-                fix="declare the route with shreddable=True",
+                fix="make its later events shreddable with the table [shreddable] of rules.toml",
                 item=address.short,
             )
         known = {
