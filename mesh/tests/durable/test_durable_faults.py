@@ -22,6 +22,7 @@ from mesh.tests.support.forked_command import run_forked
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.open_broker import wide_open
 from mesh.tests.support.plain_server import PlainServer
+from mesh.tests.support.shreddable import make_shreddable
 from mesh.tests.support.store_faults import MIB, api, confirmed, state_of, stream_shrinks
 from mesh.tests.support.storing import (
     BLOBS,
@@ -277,10 +278,12 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 
 @pytest.mark.real_server("the failures of the server's own store")
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
-    r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True, retention="7d")
+    r = route("edge", "line", "personal", schema=Schema.int(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shared = edge.bridge.share(r)
+        await make_shreddable(operator, r)
         parts = parts_of(edge)
+        await eventually(lambda: parts.trust.is_shreddable(r))
+        shared = edge.bridge.share(r)
         await store(edge, shared, [1])
         epoch = parts.sealing.keyring.epochs.vector(r.addr.tokens, parts.me.clock.now_ms())[-1]
         assert epoch == 1
@@ -501,8 +504,9 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
 
 async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:
     (folder / "file").write_bytes(b"scan")
-    owner.bridge.share(BLOBS)
-    event = owner.bridge.graph.payloads.publish_file(BLOBS, folder / "file")
+    scans = BLOBS.with_options(lazy_bytes=4)
+    owner.bridge.share(scans)
+    event = owner.bridge.graph.payloads.publish_file(scans, folder / "file")
     await owner.bridge.store_payload(event, WAIT_S)
     owner.bridge.graph.payloads.evict(event)
     assert (await reader.bridge.graph.payloads.aopen(event)).value == b"scan"

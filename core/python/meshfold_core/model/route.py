@@ -18,6 +18,7 @@ from meshfold_core.schema import Schema
 from meshfold_native import RouteBase
 
 __all__ = (
+    "LAZY_BYTES_MAX",
     "UNBOUNDED_NS",
     "Route",
     "Secrecy",
@@ -34,6 +35,8 @@ U = TypeVar("U")
 Secrecy = Literal["sealed", "group", "none"]
 #: The `max_age` of events that can be arbitrarily old.
 UNBOUNDED_NS: Final = 2**63 - 1
+#: The largest `lazy_bytes`.
+LAZY_BYTES_MAX: Final = 256 * 1024**3
 _RETENTION_S_MAX: Final = 366 * 86_400
 _LINGER_S_MAX: Final = 3600
 _RETENTION_BYTES: Final = range(2**20, 2**50 + 1)
@@ -51,6 +54,7 @@ class _Declared(NamedTuple):
     compress: bool | None = None
     local: bool = False
     max_age: str | None = None
+    lazy_bytes: int | None = None
 
 
 _LIVE: Final = _Declared()
@@ -65,6 +69,7 @@ class _StorageOptions(TypedDict, total=False):
     compress: bool | None
     local: bool
     max_age: Duration | None
+    lazy_bytes: int | None
 
 
 class Route(RouteBase, Generic[T]):
@@ -76,7 +81,6 @@ class Route(RouteBase, Generic[T]):
     addr: Address
     schema: Schema[T]
     secrecy: Secrecy
-    shreddable: bool
     _declared: _Declared
 
     def __new__(
@@ -84,7 +88,6 @@ class Route(RouteBase, Generic[T]):
         addr: Address,
         schema: Schema[T],
         secrecy: Secrecy = "sealed",
-        shreddable: bool = False,
         declared: _Declared = _LIVE,
     ) -> Route[T]:
         if secrecy == "group" and addr.placeholders:
@@ -93,17 +96,10 @@ class Route(RouteBase, Generic[T]):
                 fix='use secrecy="sealed"',
                 item="secrecy",
             )
-        if declared.local and shreddable:
-            raise WiringError(
-                f"{addr.short} is encrypted with a key of its node, which cannot be shredded",
-                fix="omit local= or shreddable=",
-                item="local",
-            )
         self = super().__new__(cls, addr.tag, addr.home_tag, schema.kind, schema, addr.short)
         self.addr = addr
         self.schema = schema
         self.secrecy = secrecy
-        self.shreddable = shreddable
         self._declared = declared
         return self
 
@@ -149,6 +145,11 @@ class Route(RouteBase, Generic[T]):
     def max_age(self) -> str | None:
         """How old an event with its own time is at most when it is published, if that is declared."""
         return self._declared.max_age
+
+    @property
+    def lazy_bytes(self) -> int | None:
+        """The size of the largest lazy payload in bytes, or None if the route has no lazy payloads."""
+        return self._declared.lazy_bytes
 
     @property
     def is_durable(self) -> bool:
@@ -216,8 +217,8 @@ class Route(RouteBase, Generic[T]):
     def at_site(self, site: str) -> Route[T]:
         """Return the route through which this site reads the same route of a remote site.
 
-        You read it like any durable route, and it has the same schema, `latest` and retention. `Event.site`
-        holds the name of the site.
+        You read it like any durable route, and it has the same schema, `latest`, `lazy_bytes` and retention.
+        `Event.site` holds the name of the site.
 
         >>> fuel = route("engine/fuel/used", float, retention="30d")
         >>> fuel.at_site("oslo")
@@ -231,18 +232,24 @@ class Route(RouteBase, Generic[T]):
         """
         if self.local:
             raise WiringError(f"{self.text} is local, so no other site can read it", item="site")
-        declared = _Declared(self.retention, self.retention_bytes, self.retention_events, self.latest)
-        return Route(self.addr.at_site(site), self.schema, self.secrecy, False, declared)
+        declared = _Declared(
+            self.retention,
+            self.retention_bytes,
+            self.retention_events,
+            self.latest,
+            lazy_bytes=self.lazy_bytes,
+        )
+        return Route(self.addr.at_site(site), self.schema, self.secrecy, declared)
 
     def at(self, address: Address) -> Route[T]:
         """Return a copy of this route with a different address."""
-        return Route(address, self.schema, self.secrecy, self.shreddable, self._declared)
+        return Route(address, self.schema, self.secrecy, self._declared)
 
     def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
         """Return a copy of this route with different storage options.
 
         The options are `retention`, `retention_bytes`, `retention_events`, `latest`, `linger`, `compress`,
-        `local` and `max_age`.
+        `local`, `max_age` and `lazy_bytes`.
 
         >>> Route.parse("shop/sales/cents", Schema.int()).with_options(retention="7d").is_durable
         True
@@ -250,7 +257,7 @@ class Route(RouteBase, Generic[T]):
         :raises WiringError: if an option is invalid; see `route`
         """
         merged: dict[str, Any] = {**self._declared._asdict(), **options}
-        return Route(self.addr, self.schema, self.secrecy, self.shreddable, _validate(**merged))
+        return Route(self.addr, self.schema, self.secrecy, _validate(**merged))
 
     @classmethod
     def parse(cls, text: str, schema: Schema[T]) -> Route[T]:
@@ -274,10 +281,10 @@ class Route(RouteBase, Generic[T]):
         :raises WiringError: if the stream is empty, reserved or too long
         """
         addr = replace(self.addr.at_home, stream=escape_token(stream))
-        return Route(addr, schema, self.secrecy, self.shreddable)
+        return Route(addr, schema, self.secrecy)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.addr, self.schema, self.secrecy, self.shreddable, self._declared)
+        return type(self), (self.addr, self.schema, self.secrecy, self._declared)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Route) and other.addr == self.addr and other.schema.id == self.schema.id
@@ -294,7 +301,6 @@ class _Options(_StorageOptions, total=False):
     layer: str
     variant: str
     secrecy: Secrecy
-    shreddable: bool
     site: str | None
 
 
@@ -322,6 +328,7 @@ def route(
     {
         **dict.fromkeys(("key", "key_by"), "pass `key` to `publish`, or `keys` to `publish_many`"),
         **dict.fromkeys(("time", "timestamp"), "pass `time` to `publish`, or `times` to `publish_many`"),
+        "shreddable": "list the route in the table [shreddable] of rules.toml",
     }
 )
 def route(  # pyright: ignore[reportInconsistentOverload]
@@ -335,11 +342,11 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     compress: bool | None = None,
     local: bool = False,
     max_age: Duration | None = None,
+    lazy_bytes: int | None = None,
     plane: str = "read",
     layer: str = "logical",
     variant: str = "meta",
     secrecy: Secrecy = "sealed",
-    shreddable: bool = False,
     site: str | None = None,
 ) -> Route[Any]:
     """Declare a route: a typed address for events, comparable to a topic in Kafka or a subject in NATS.
@@ -378,6 +385,8 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         Windows and timers then follow the producer's clock by that much, also while it is quiet. An older
         event is still stored, but may be late. By default only later events close windows, and timers fire
         early. With `"unbounded"`, timers wait for later events, too
+    :param lazy_bytes: allow lazy payloads of up to this size, at most 256 GiB. Producers and readers both
+        need this option. For a reader without it, an event with a lazy payload is an invalid value
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
@@ -385,8 +394,6 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         without signing, which is cheaper but lets any reader of the route forge frames, so both the owner and
         the reader must declare it. `none` sends plaintext and taints events TRUST_PLAINTEXT. In a closed
         mesh, `group` and `none` need a line in the table `[secrecy]` of the rules
-    :param shreddable: use random keys instead of derived ones,
-        so that `meshfold key shred` can make an epoch unreadable
     :param site: the remote site that owns the route, or `*` for all remote sites; see `Route.at_site`
     :raises WiringError: if a part is missing, empty, reserved or too long, or an option is unknown or invalid
     :raises SchemaMismatch: if the type is not supported
@@ -397,9 +404,17 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     check_choice("secrecy", secrecy, get_args(Secrecy))
     address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
     declared = _validate(
-        retention, retention_bytes, retention_events, latest, linger, compress, local, max_age=max_age
+        retention,
+        retention_bytes,
+        retention_events,
+        latest,
+        linger,
+        compress,
+        local,
+        max_age=max_age,
+        lazy_bytes=lazy_bytes,
     )
-    made = Route(address, as_schema(schema), secrecy, shreddable, declared)
+    made = Route(address, as_schema(schema), secrecy, declared)
     return made if site is None else made.at_site(site)
 
 
@@ -413,6 +428,7 @@ def _validate(
     local: bool,
     *,
     max_age: Duration | None,
+    lazy_bytes: int | None,
 ) -> _Declared:
     for name, flag in (
         ("latest", latest),
@@ -424,6 +440,7 @@ def _validate(
     for name, limit, valid in (
         ("retention_bytes", retention_bytes, _RETENTION_BYTES),
         ("retention_events", retention_events, _RETENTION_EVENTS),
+        ("lazy_bytes", lazy_bytes, range(1, LAZY_BYTES_MAX + 1)),
     ):
         if limit is not None and (type(limit) is not int or limit not in valid):
             fix = f"use a whole number from {valid.start} to {valid[-1]}"
@@ -446,7 +463,7 @@ def _validate(
                 )
     limits = _retention_text(retention), retention_bytes, retention_events
     return _Declared(
-        *limits, latest, _linger_text(linger), compress, local, _max_age_text(max_age, retention)
+        *limits, latest, _linger_text(linger), compress, local, _max_age_text(max_age, retention), lazy_bytes
     )
 
 

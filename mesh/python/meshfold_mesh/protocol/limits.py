@@ -29,6 +29,7 @@ __all__ = (
     "OPEN_ADMISSIONS",
     "OPEN_CALLS",
     "OPEN_REQUESTS",
+    "PAYLOAD_WAIT_MS",
     "READERS",
     "RECORD_BYTES",
     "RELAYED_REQUESTS",
@@ -40,7 +41,6 @@ __all__ = (
     "REWIND_RECORD_BYTES",
     "ROLE_LIMITS",
     "ROUTES",
-    "SHREDDABLE_ROUTES",
     "SITE_ADMISSIONS",
     "SITE_CALLS",
     "SITE_CALL_BYTES",
@@ -144,15 +144,6 @@ FAILOVER_CONSUMERS: Final = _of_role(
         error=QueueFull,
     )
 )
-SHREDDABLE_ROUTES: Final = _of_role(
-    Limit(
-        "shreddable_routes",
-        "shreddable routes",
-        64,
-        fix="declare fewer routes with shreddable=True",
-        error=QueueFull,
-    )
-)
 REPLICAS: Final = _of_role(
     Limit(
         "replicas",
@@ -179,6 +170,22 @@ INVALID_BYTES: Final = _of_role(
         4 * _MIB,
         total=8 * _MIB,
         fix=_INVALID_FIX,
+    )
+)
+
+
+# A producer or a linked site, at each node that reads its events.
+
+#: See `meshfold_mesh.live.payloads.waits`.
+PAYLOAD_WAIT_MS: Final = _of_role(
+    _of_link(
+        Limit(
+            "payload_wait_ms",
+            "ms of waiting for its lazy payloads",
+            30_000,
+            per_s=100,
+            fix="it is treated as offline until the budget has refilled. Check the producer and its network",
+        )
     )
 )
 
