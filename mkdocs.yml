@@ -107,6 +107,7 @@ nav:
           - operate/backup.md
           - operate/maintenance.md
           - operate/recovery.md
+          - operate/root-key.md
   - Explanations:
       - concepts/events.md
       - concepts/accounting.md

@@ -201,6 +201,10 @@ def test_no_command_is_without_a_test_of_its_json() -> None:
 TESTED_BY_THEIR_OWNERS = frozenset(
     {
         "node api",
+        "voter created",
+        "voter recovery-hash",
+        "voter rotate-root",
+        "voter set-recovery-key",
         "node audit",
         "call",
         "token create",

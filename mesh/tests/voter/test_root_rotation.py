@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import time
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import meshfold as mf
 from mesh.tests.support.node_parts import control_of, parts_of
-from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed
+from mesh.tests.support.stolen_logins import connects, stolen_logins
+from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
-from meshfold_mesh.member.enrolment.broker_keys import derive
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.member.enrolment.voter_state import VoterState
-from meshfold_mesh.transport import Login, NatsTransport
-from meshfold_mesh.transport.broker.jwt import Permissions, mint_user, public_key
 from meshfold_mesh.voter.links.link_handlers import card_of
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_security import Capability, Identity, Issuer, KeyStore, NodeKeys, voters_hash
@@ -61,7 +57,8 @@ class Thief:
         shutil.copytree(mesh.folder(voter), folder, ignore=shutil.ignore_patterns("*.sock"))
         self.folder = folder
         self.authority = AuthorityFolder.open(folder / "authority")
-        self._secret = self.authority._unseal(lock := RootLock.file(mesh.root_key))
+        lock = RootLock.file(mesh.root_key)
+        self.logins = stolen_logins(self.authority, lock)
         self.root = self.authority.root(lock)
         self.keys = NodeKeys.generate()
         self.issuer = Issuer.generate(self.root, not_before_ms=now_ms(), not_after_ms=2**62)
@@ -95,40 +92,6 @@ class Thief:
         )
         signed = replace(policy, signatures=(policy.sign(self.keys),))
         parts.policy_sync.take(signed.encode(), fresh=True)
-
-    def logins(self) -> list[Login]:
-        """Return unrestricted logins, signed by each key that could sign one."""
-        accounts = self.authority.accounts
-        current = self.authority.broker_keys().current
-        key = Ed25519PrivateKey.from_private_bytes(seed := os.urandom(32))
-        jwts = [
-            mint_user(
-                signer,
-                public_key(seed),
-                name="thief",
-                permissions=Permissions((">",), (">",)),
-                expires_s=None,
-                account_pub=account,
-            )
-            for signer, account in (
-                (current.account, accounts.account_pub),
-                (current.system, accounts.system_pub),
-                (self._secret[-32:], None),
-                (derive(self._secret[-32:], "system account"), None),
-            )
-        ]
-        return [Login(jwt=jwt.__str__, sign=key.sign) for jwt in jwts]
-
-
-async def connects(login: Login) -> bool:
-    transport = NatsTransport(URL, name="thief", login=login, inbox_prefix="_MF.thief")
-    try:
-        await transport.connect()
-    except TransportClosed:
-        return False
-    finally:
-        await transport.close()
-    return True
 
 
 async def set_recovery_key(mesh: SimulatedMesh) -> Path:
@@ -183,7 +146,7 @@ async def test_after_a_rotation_the_thief_has_nothing_and_all_others_follow(
     outage = mesh.disconnect("meter-2")
     await meters[1].publish(KWH.of("meter-2"), 2, until="local")
     thief = Thief(mesh, "v3", tmp_path / "stolen")
-    assert [await connects(login) for login in thief.logins()] == [True] * 4
+    assert [await connects(URL, login) for login in thief.logins] == [True] * 4
     await mesh.start("spy")
     await mesh.stop("spy")
     await mesh.command("token create backdoor --role office --for 3650d")
@@ -209,7 +172,7 @@ async def test_after_a_rotation_the_thief_has_nothing_and_all_others_follow(
     assert await values(office, FUEL.at_site("ship")) == [1, 2]
 
     # The thief cannot log in, and so cannot delete the store.
-    assert [await connects(login) for login in thief.logins()] == [False] * 4
+    assert [await connects(URL, login) for login in thief.logins] == [False] * 4
     # It cannot join.
     token = Invites(thief.authority).make(
         mesh=mesh.name, name="thief", roles=("node",), capabilities=(), url=URL, expires_ms=now_ms() + 10**6

@@ -81,6 +81,9 @@ def recovery_key(path: Path, *, new: bool) -> RecoveryKey:
     """Read a recovery key. With `new`, a missing file is created."""
     from meshfold_security.root_chain import RecoveryKey
 
+    if new and not path.exists() and not os.access(path.parent, os.W_OK):
+        fix = "name a file for the recovery key in a folder that you may write; see --help"
+        raise ConfigError(f"cannot write {path}", fix=fix, item=str(path))
     secret = root_lock(None, path, new=new).key
     assert secret is not None
     return RecoveryKey(secret)
