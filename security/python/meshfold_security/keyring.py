@@ -248,6 +248,19 @@ class Keyring(ForkGuarded):
             for rotation in self._epochs.rotations
         )
 
+    def forget_from(self, epochs: Epochs) -> None:
+        """Erase the members' keys, and the keys of the newest of these epochs and of later ones.
+
+        Call it before the keys of restored voters are installed. They do not know which epochs were used
+        after their backup, and use them again with other keys.
+        """
+        for keys in (self._slots, self._past):
+            for slot in [slot for slot in keys if slot[2] >= epochs.timeline(slot[1])[-1][1]]:
+                del keys[slot]
+        self._members.clear()
+        self._clear_caches()
+        self.revision += 1
+
     def forget_past(self) -> None:
         """Erase the keys of earlier epochs, because the grant that included them is no longer valid."""
         self._past.clear()

@@ -18,7 +18,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_security.identity import Identity
 from meshfold_security.policy_record import PolicyRecord, voters_hash
 
-__all__ = ("HEARTBEAT_MS", "PolicyTracker")
+__all__ = ("HEARTBEAT_MS", "JUMP_MAX", "PolicyTracker")
 
 #: How often voters send the policy.
 HEARTBEAT_MS: Final = 5_000

@@ -32,6 +32,7 @@ from meshfold_mesh.member.voter_list_sync import VoterListSync
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_security import PolicyRecord
 from meshfold_security.policy_record import CONFIRMATION, GRACE_MS_MIN
+from meshfold_security.policy_tracker import JUMP_MAX
 
 __all__ = ("OTHER_LIFE", "PolicySync")
 
@@ -246,6 +247,18 @@ class PolicySync:
             self._own_rank = self._own_rank if own is None else own.rank
             self.saved_keys.keep(packet)
         self.pending.release()
+
+    def take_response(self, record: PolicyRecord, packet: bytes) -> None:
+        """Apply the policy and all keys from the response to a query with this node's nonce.
+
+        :raises FrameRejected: see `take` and `install`
+        """
+        if record.policy_epoch > self._trust.policy.record.policy_epoch + JUMP_MAX:
+            # The voters were restored, or this node was away for long.
+            record.verify(self._me.context.cluster, self._trust.voters_by_tag)
+            self._sealing.keyring.forget_from(record.epochs)
+        self.take(record.encode(), fresh=True)
+        self.install(packet)
 
     def _on_policy(self, message: Message) -> None:
         refusals = self._diagnostics.refusals

@@ -293,8 +293,7 @@ class Credentials:
         me.reporting.offline_max_ms = answer.offline_max_ms
         me.reporting.is_fast_by_rules = answer.has_fast_rate
         self._refreshed_term = answer.term
-        self._policy_sync.take(answer.policy, fresh=True)
-        self._policy_sync.install(answer.packet)
+        self._policy_sync.take_response(record, answer.packet)
         now_ms = me.clock.now_ms()
         renewed = self._apply_identities(answer)
         held = {grant.raw for grant in me.grants.values()}

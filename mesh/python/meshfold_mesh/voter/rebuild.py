@@ -53,6 +53,8 @@ __all__ = ("MAY_BE_LOST", "RebuildResult", "rebuild")
 #: How far the counters skip ahead. Indexes and list numbers also follow the clock, so they never repeat.
 INDEXES_SKIPPED: Final = 1 << 32
 POLICIES_SKIPPED: Final = 1 << 16
+#: More than a stolen leader can add; see `EpochBudget`.
+POLICY_EPOCHS_SKIPPED: Final = 1 << 20
 EPOCHS_SKIPPED: Final = 256
 
 MAY_BE_LOST: Final = (
@@ -167,7 +169,7 @@ def _policy(
 ) -> PolicyRecord:
     """The next policy."""
     old = max(seen, key=lambda earlier: earlier.rank)
-    epoch = old.policy_epoch + POLICIES_SKIPPED
+    epoch = old.policy_epoch + POLICY_EPOCHS_SKIPPED
     new = replace(
         old,
         voters=voters_hash((own.identity,)),

@@ -4,13 +4,14 @@ The leader sends the record and its new keys to the other voters. Each checks th
 own log, fetches any keys that it is missing, and signs. Only voters may use these calls.
 
 Invariants: a voter signs only for the leader that it knows, only a record that follows from its own log, and
-only if it holds the keys that the record names. It signs at most one record per rank, even across restarts. A
-record without the signatures of a majority is never used.
+only if it holds the keys that the record names. It signs at most one record per rank, even across restarts,
+and only within its `EpochBudget`. A record without the signatures of a majority is never used.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -35,6 +36,7 @@ from meshfold_mesh.protocol.policy import (
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.voter.policy.epoch_budget import EpochBudget
 from meshfold_mesh.voter.policy.last_signed import LastSigned, Rank
 from meshfold_mesh.voter.policy.policy_rules import ended_revocations, follows
 from meshfold_mesh.voter.policy.shared_keys import SharedKeys
@@ -81,6 +83,7 @@ class PolicySigning:
         self._tree = tree
         self._shared = shared
         self._last_signed = LastSigned(signed)
+        self._budget = EpochBudget(signed.with_name("epoch-budget"))
         self._signing = asyncio.Lock()
         self._fetching = asyncio.Lock()
         self._scope = scope
@@ -99,6 +102,7 @@ class PolicySigning:
         If voters have already signed this rank, return None and their rank.
 
         :raises NoQuorum: if no majority signs it
+        :raises QueueFull: if the epochs have risen too fast
         """
         noted = self._shared.applied(record.epochs)
         fresh = {name: value for name, value in self._shared.held().items() if noted.get(name) != value}
@@ -207,6 +211,7 @@ class PolicySigning:
 
         :raises NotLeader: if it does not lead, as far as this voter knows
         :raises FrameRejected: if the record does not follow our log, or its keys cannot be fetched
+        :raises QueueFull: if the epochs rise too fast
         """
         if self._log.leader != raft_id(sender.tag):
             raise NotLeader(f"{sender.name} does not lead {GROUP}", group=GROUP, leader=None)
@@ -226,6 +231,16 @@ class PolicySigning:
         if saved is not None:
             return PolicyRecord.parse(saved.value)
         return PolicyRecord(self._me.context.cluster, voters_hash(self._trust.voters), 0, 0)
+
+    def _newest_valid(self) -> PolicyRecord:
+        """Return the newest record that a majority has signed. A leader can write any record to the log."""
+        received = self._trust.policy.record
+        logged = self._applied()
+        if logged.rank > received.rank:
+            with contextlib.suppress(FrameRejected):
+                logged.verify(self._me.context.cluster, self._trust.voters_by_tag)
+                return logged
+        return received
 
     async def _check_follows(self, known: PolicyRecord, proposed: PolicyRecord) -> None:
         """Check that a proposed record may replace the one that this voter knows.
@@ -283,5 +298,11 @@ class PolicySigning:
             if record.rank <= last.rank and digest != last.digest:
                 return None
             if record.rank > last.rank:
+                # The leader pays too, so that its attempts do not raise its rank while the others refuse.
+                if len(self._trust.voters) > 1:
+                    now_ms = self._me.clock.now_ms()
+                    await asyncio.to_thread(
+                        self._budget.charge, self._newest_valid(), last.rank, record, now_ms
+                    )
                 await asyncio.to_thread(last.save, record.rank, digest)
             return _Signature(*record.sign(self._me.keys))
