@@ -62,6 +62,8 @@ __all__ = (
 #: How far the counters skip ahead. Indexes and list numbers also follow the clock, so they never repeat.
 INDEXES_SKIPPED: Final = 1 << 32
 POLICIES_SKIPPED: Final = 1 << 16
+#: More than a stolen leader can add; see `EpochBudget`.
+POLICY_EPOCHS_SKIPPED: Final = 1 << 20
 EPOCHS_SKIPPED: Final = 256
 
 MAY_BE_LOST: Final = (
@@ -202,7 +204,7 @@ def next_policy(
 ) -> PolicyRecord:
     """Return the policy of a single voter, with new keys, which also revokes `lost`."""
     old = max(seen, key=lambda earlier: earlier.rank)
-    epoch = old.policy_epoch + POLICIES_SKIPPED
+    epoch = old.policy_epoch + POLICY_EPOCHS_SKIPPED
     new = replace(
         old,
         voters=voters_hash((own.identity,)),
