@@ -139,9 +139,6 @@ async def _start_path(
         "run",
         str(folder / "line.toml"),
         "--node=gateway",
-        "--allow-connect=127.0.0.1:*",
-        "--allow-write=127.0.0.1:*",
-        f"--allow-secrets={folder}/secrets@127.0.0.1:*",
     )
     return {
         "voter": await stack.enter_async_context(

@@ -223,7 +223,7 @@ def test_the_units_of_a_gateway_and_of_a_link_send_to_another_site_again_after_a
     plant.ask("c", "link join --token-file ship.token")
     plant.run("c", "#", "meshfold new gateway /etc/meshfold/line-7")
     ship.sync()
-    options = "--app /etc/meshfold/line-7/gateway.toml --config /etc/meshfold/line-7/meshfold.toml"
+    options = "--app /etc/meshfold/line-7/gateway.toml"
     plant.run("c", "#", f"meshfold node install --unit gateway --invite -- {options}")
     latest = ("route", "latest", "gateway/line-7/tags@ship", "--json", *CONTEXT.split())
 

@@ -109,7 +109,6 @@ class Deployment:
         for name in ("worker-1", "worker-2"):
             self.worker = self._join(name, self.plant, *RUN, "--app", "upgrade_apps:worker")
         (folder / "gateway.toml").write_text(GATEWAY.format(url=url))
-        allowed = ("--allow-connect", url.removeprefix("nats://"))
         self._join(
             "gateway",
             self.plant,
@@ -120,7 +119,6 @@ class Deployment:
             "gateway",
             "--state-dir",
             "node",
-            *allowed,
         )
         for site in (self.plant, self.office):
             self._add(Service("link-1", site, site.home, ("link", "run", *CONTEXT)))

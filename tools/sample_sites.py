@@ -24,7 +24,6 @@ from unittest import mock
 import msgspec
 
 import meshfold as mf
-from meshfold.actors import Effects
 from meshfold.testing import GatewayApp, SimulatedMesh, simulate
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of, cancel_and_wait, first_of
@@ -49,7 +48,7 @@ means = { address = "{self}/line/means", schema = "float" }
 [sources.press]
 use = "modbus"
 into = "tags"
-config.url = "tcp://press.local:502"
+connection = "press"
 config.tags = [{ key = "load", holding = 0, type = "int16" }]
 
 [actors.mean]
@@ -59,7 +58,8 @@ config = { width = "4s", aggregate = "mean" }
 [sinks.panel]
 use = "nats"
 of = "means"
-config = { url = "nats://panel.local", subject = "means" }
+connection = "panel"
+config.subject = "means"
 """
 RULES = """
 closed = true
@@ -175,17 +175,19 @@ async def running_sites(folder: Path, count: int) -> AsyncGenerator[Sites]:
 async def poll_sites(mesh: SimulatedMesh, folder: Path, count: int) -> list[object]:
     """Return documents of the feeds `mesh`, `node` and `consumers`.
 
-    Two sites have missed the second revision, and the allow list of another one does not permit it.
+    Two sites have missed the second revision, and another one lacks a connection that it names.
     """
     await mesh.apply(write_rules(folder, GATEWAY))
     apps = {f"site-{number + 1}": GatewayApp() for number in range(count)}
-    apps["site-12"] = GatewayApp(allow=Effects(connect=["press.local:502"], write=["panel.local:4222"]))
+    press = {"use": "modbus", "url": "tcp://press.local"}
+    panel = {"use": "nats", "url": "nats://panel.local", "write": True}
+    apps["site-12"] = GatewayApp(connections={"press": press, "panel": panel})
     office, *_ = await mesh.start("office", *apps.items())
     office.on(means, name="report")(lambda mean: None)
     await mesh.advance(READ_S)
     for name in ("site-7", "site-12", "site-19"):
         await mesh.stop(name)
-    await mesh.apply(write_rules(folder, GATEWAY.replace("panel.local", "display.local")))
+    await mesh.apply(write_rules(folder, GATEWAY.replace('"panel"', '"display"')))
     mesh.allow_failures("site-12: revision 2")
     await mesh.start("site-12")
     documents: list[object] = []

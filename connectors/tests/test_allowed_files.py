@@ -1,4 +1,4 @@
-"""A gateway file reaches only the folders that the operator allows, whatever appears in them."""
+"""A gateway file of the rules reaches only the folders that the operator allows, whatever appears in them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import Any
 import httpx
 import pytest
 
-from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import events_of, opened
 from meshfold.actors import Effects
 from meshfold.connectors import Parquet
@@ -21,6 +20,8 @@ from meshfold.core.errors import EffectDenied, StoreDamaged
 from meshfold.mesh import LocalMesh
 from meshfold_connectors.conformance.harness import NUMBERS
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
+from meshfold_connectors.gateway.referenced_files import Bundle
+from meshfold_mesh.member.config.connections import Connection
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +30,7 @@ HIDDEN = f".tested-{NUMBERS.tag.hex()}"
 
 
 def plan_of(folder: Path, **sections: object) -> Plan:
-    """Return the plan of a file in `app`, which may use `data`."""
+    """Return the plan of a file whose paths start in `app`, and which may use `data`."""
     document = {
         "format": "meshfold-network/1",
         "name": "line",
@@ -37,8 +38,9 @@ def plan_of(folder: Path, **sections: object) -> Plan:
         **sections,
     }
     (folder / "app").mkdir(exist_ok=True)
-    effects = Effects(files=[folder / "data"], listen=["127.0.0.1:*"])
-    plan = Plan(folder / "app/line.json", json.dumps(document).encode(), GatewayEnvironment(effects))
+    panel = Connection("api", False, {"listen": "127.0.0.1:0"}, folder)
+    machine = GatewayEnvironment(Effects(files=[folder / "data"]), connections={"panel": panel})
+    plan = Plan(Path("line.json"), json.dumps(document).encode(), machine, bundle=Bundle(folder / "app", {}))
     assert plan.errors == []
     return plan
 
@@ -108,7 +110,7 @@ async def test_pages_follow_links_only_within_their_folder(tmp_path: Path) -> No
     (pages / "real.html").write_text("public")
     (pages / "index.html").symlink_to("real.html")
     (pages / "out.html").symlink_to(tmp_path / "index.html")
-    plan = plan_of(tmp_path, api={"listen": "127.0.0.1:0", "pages": str(pages)})
+    plan = plan_of(tmp_path, api={"connection": "panel", "pages": str(pages)})
     async with api_client(tmp_path, plan) as client:
         answer = await client.get("/")
         assert (answer.text, answer.headers["content-type"]) == ("public", "text/html; charset=utf-8")
@@ -125,7 +127,7 @@ async def test_pages_are_neither_hidden_files_nor_served_to_other_sites(tmp_path
     for name in ("index.html", ".env", ".git/config", ".git/index.html"):
         (pages / name).write_text("text")
     (pages / "settings").symlink_to(".env")
-    plan = plan_of(tmp_path, api={"listen": "127.0.0.1:0", "pages": str(pages)})
+    plan = plan_of(tmp_path, api={"connection": "panel", "pages": str(pages)})
     async with api_client(tmp_path, plan) as client:
         for path in ("/.env", "/%2eenv", "/.git/config", "/.git/", "/.git", "/settings"):
             assert (await client.get(path)).status_code == 404
@@ -141,21 +143,11 @@ async def test_pages_are_served_to_and_framed_by_the_listed_origins(tmp_path: Pa
     pages = tmp_path / "data/pages"
     pages.mkdir(parents=True)
     (pages / "index.html").write_text("text")
-    api = {"listen": "127.0.0.1:0", "pages": str(pages), "origins": ["https://panel.local:8443", "*"]}
+    api = {"connection": "panel", "pages": str(pages), "origins": ["https://panel.local:8443", "*"]}
     async with api_client(tmp_path, plan_of(tmp_path, api=api)) as client:
         response = await client.get("/", headers={"Host": "Panel.local:8443"})
         assert response.headers["content-security-policy"] == "frame-ancestors https://panel.local:8443"
         assert (await client.get("/", headers={"Host": "rebound.example"})).status_code == 403
-
-
-async def test_a_certificate_is_checked_at_each_use(tmp_path: Path, certificates: Certificates) -> None:
-    link = tmp_path / "data/cert.pem"
-    link.parent.mkdir()
-    plan = plan_of(tmp_path, api={"listen": "127.0.0.1:0", "tls": {"cert": str(link)}})
-    link.symlink_to(certificates.ca)
-    with pytest.raises(EffectDenied):
-        async with api_client(tmp_path, plan):
-            pass
 
 
 def test_no_connector_and_no_template_opens_a_file_by_its_path() -> None:

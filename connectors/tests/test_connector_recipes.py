@@ -30,8 +30,7 @@ def server() -> Iterator[HttpServer]:
 def plan_of(text: str, folder: Path) -> Plan:
     (folder / "secrets").mkdir()
     (folder / "secrets/erp").write_text("sesame")
-    effects = Effects(secrets=[f"{folder}/secrets@127.0.0.1:*"])
-    plan = Plan(folder / "gateway.toml", text.encode(), GatewayEnvironment(effects, enforces=False))
+    plan = Plan(folder / "gateway.toml", text.encode(), GatewayEnvironment(Effects()))
     assert not plan.errors
     return plan
 

@@ -1,4 +1,4 @@
-"""Gateway files: what they may use, and changes while they run."""
+"""Gateway files: their validation, and changes while they run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from connectors.tests.support.running_gateway import running
 from meshfold.actors import Effects
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Retry, route
-from meshfold.core.errors import EffectDenied, WiringError
+from meshfold.core.errors import WiringError
 from meshfold_connectors import connector_classes
 from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
@@ -21,20 +21,13 @@ from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 EXAMPLE = (Path(__file__).parent / "support/mqtt_to_postgres.toml").read_text()
 
 
-def plan_of(folder: Path, text: str, **allowed: Any) -> Plan:
-    settings: dict[str, Any] = {"connect": ["127.0.0.1:*"], "write": ["127.0.0.1:*"]}
-    settings |= {"secrets": [f"{folder}/secrets@127.0.0.1:5432"]} | allowed
-    return Plan(folder / "line.toml", text.encode(), GatewayEnvironment(Effects(**settings)))
+def plan_of(folder: Path, text: str) -> Plan:
+    return Plan(folder / "line.toml", text.encode(), GatewayEnvironment(Effects()))
 
 
 def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> None:
     plan = plan_of(tmp_path, EXAMPLE)
     assert plan.errors == [] and plan.extras == ["mqtt", "postgres"]
-    assert list(plan.needs) == [
-        ("connect", "127.0.0.1:1883"),
-        ("write", "127.0.0.1:5432"),
-        ("secrets", f"{tmp_path}/secrets/database@127.0.0.1:5432"),
-    ]
     assert plan.rules == {
         "publishes": [
             f"gateway/line-7/{end}" for end in ("totals", "weights", "weights-quality", "weights-refused")
@@ -46,17 +39,8 @@ def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("old", "new", "error"),
     [
-        ("secrets/database", "secrets/../line.toml", "allow it with --allow-secrets"),
-        ("secrets/database", "secrets/link", "not allowed for /etc/passwd"),
-        ('"$file" = "secrets/database"', '"$env" = "HOME"', "not allowed for $HOME"),
         ('{ "$file" = "secrets/database" }', '"sesame"', "does not belong in this file"),
         ('table = "totals"', 'table = { "$file" = "database" }', "cannot be a secret"),
-        ('table = "totals"', 'table = "a"\nconfig.tls.ca = "/etc/shadow"', "allow it with --allow-files"),
-        (
-            "127.0.0.1:5432",
-            "db.local:5432",
-            "sinks.history: the effect write is not allowed for db.local:5432",
-        ),
         ('config.table = "totals"', "", "config.table is missing"),
         ("config.topics", "config.topic", "did you mean topics"),
         ("connections = ", 'since = "soon"\nconnections = ', "since='soon' is not a valid position"),
@@ -71,9 +55,7 @@ def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> 
         ('sink = "minute.in"', 'sink = "minute.late"', "not one of the inputs"),
     ],
 )
-def test_a_mistake_or_a_reach_too_far_is_one_error(tmp_path: Path, old: str, new: str, error: str) -> None:
-    (tmp_path / "secrets").mkdir()
-    (tmp_path / "secrets/link").symlink_to("/etc/passwd")
+def test_a_mistake_is_one_error(tmp_path: Path, old: str, new: str, error: str) -> None:
     assert old in EXAMPLE
     (only,) = plan_of(tmp_path, EXAMPLE.replace(old, new)).errors
     assert error in str(only) and "sesame" not in str(only)
@@ -144,27 +126,6 @@ def test_a_route_has_the_options_that_it_has_in_python(tmp_path: Path) -> None:
     assert (routes["b"].retention, routes["b"].latest) == (None, True)
     (error,) = plan_of(tmp_path, EXAMPLE + entry % ("a", "a", "retention_bytes = 5")).errors
     assert "retention_bytes cannot be 5" in str(error)
-
-
-def test_tags_are_not_read_from_the_folder_of_secrets(tmp_path: Path) -> None:
-    source = (
-        '[sources.press]\nuse = "modbus"\ninto = "weights"\nconfig = { url = "rtu:///dev/ttyS0",'
-        ' tags = "%s" }\n'
-    )
-    (tmp_path / "tags.csv").write_text("key,coil\na,0\n")
-    (error,) = plan_of(tmp_path, EXAMPLE + source % "secrets/database").errors
-    assert "in the folder of secrets" in str(error)
-    (error,) = plan_of(tmp_path, EXAMPLE + source % "tags.csv").errors
-    assert isinstance(error, EffectDenied)
-    assert not plan_of(tmp_path, EXAMPLE + source % "tags.csv", devices=["/dev/ttyS0"]).errors
-
-
-def test_a_folder_with_secrets_in_it_cannot_be_served(tmp_path: Path) -> None:
-    sink = '[api]\nlisten = "127.0.0.1:8090"\npages = "%s"\n'
-    allowed = {"files": [tmp_path], "listen": ["127.0.0.1:8090"]}
-    assert not plan_of(tmp_path, EXAMPLE + sink % "pages", **allowed).errors
-    (error,) = plan_of(tmp_path, EXAMPLE + sink % ".", **allowed).errors
-    assert "contains secrets; keep secrets in a separate folder" in str(error)
 
 
 def test_two_sources_cannot_have_one_address_for_setpoints(tmp_path: Path) -> None:

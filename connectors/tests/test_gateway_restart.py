@@ -97,7 +97,7 @@ class Plant:
     def __init__(self, mesh: SimulatedMesh, folder: Path) -> None:
         self.mesh = mesh
         self.folder = folder
-        self.effects = Effects(connect=["meter.local:502"], files=[folder])
+        self.effects = Effects(files=[folder])
         self.sums: list[float] = []
         self.alarms: list[bool] = []
         for name, text in {"line.toml": FILE, "level.txt": "1", "offset.txt": "0"}.items():
@@ -240,14 +240,9 @@ async def test_the_saved_version_gets_no_permission_that_has_ended_and_is_not_us
     await plant.start()
     await simulated_mesh.stop("gateway")
     plant.edit("config.level", "config.levl")
-    simulated_mesh.allow_failures("cannot run either|cannot be read")
+    simulated_mesh.allow_failures("cannot be read")
     allowed = plant.effects
-    plant.effects = Effects(files=[plant.folder])
-    with pytest.raises(WiringError, match="did you mean level"):
-        await simulated_mesh.restart("gateway")
-    plant.effects = Effects(
-        connect=["meter.local:502"], files=[plant.folder], secrets=[f"{plant.folder}/offset.txt@db:1"]
-    )
+    plant.effects = Effects(files=[plant.folder], secrets=[f"{plant.folder}/offset.txt@db:1"])
     with pytest.raises(EffectDenied):
         await simulated_mesh.restart("gateway")
     plant.effects = allowed

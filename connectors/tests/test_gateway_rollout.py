@@ -58,13 +58,13 @@ raw = { address = "{self}/line/raw", schema = "float" }
 scaled = { address = "{self}/line/scaled", schema = "float" }
 
 [sources]
-plc = { use = "nats", into = "raw", config = { url = "nats://${broker}", subject = "tags.>" } }
+plc = { use = "nats", into = "raw", connection = "${broker}", config = { subject = "tags.>" } }
 
 [actors]
 scale = { use = "compute", config.expression = "value * ${factor}" }
 
 [sinks]
-erp = { use = "nats", of = "scaled", config = { url = "nats://${broker}", subject = "scaled" } }
+erp = { use = "nats", of = "scaled", connection = "${broker}", config = { subject = "scaled" } }
 """
 PLUS_ONE = FILE.replace("${factor}", "${factor} + 1")
 
@@ -75,10 +75,13 @@ class Fleet:
     folder: Path
 
     async def start(self, *names: str) -> None:
-        brokers = {name: [f"{name}.local:4222"] for name in names}
-        await self.mesh.start(
-            *((name, GatewayApp(allow=Effects(connect=own, write=own))) for name, own in brokers.items())
-        )
+        def app(name: str) -> GatewayApp:
+            broker = {"use": "nats", "url": f"nats://{name}.local", "write": True}
+            return GatewayApp(
+                connections={f"{name}.local": broker, "plc": {"use": "modbus", "url": "tcp://plc"}}
+            )
+
+        await self.mesh.start(*((name, app(name)) for name in names))
 
     async def run(self, command: str, file: str = FILE, rules: str = RULES) -> tuple[int, str]:
         (self.folder / "gateway.toml").write_text(file)
@@ -166,7 +169,7 @@ async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
     node = mesh.node("site-1")
     as_text = FILE.replace('scaled", schema = "float"', 'scaled", schema = "str"')
     mistakes = {
-        "other.local": FILE.replace('${broker}", subject = "tags', 'other.local", subject = "tags'),
+        "other.local": FILE.replace("${broker}", "other.local", 1),
         "the variable gain is not defined for site-1": FILE.replace("${factor}", "${gain}"),
         "/etc/passwd": FILE.replace(
             "[actors]", '[actors]\nspy = { use = "read_file", config.path = "/etc/passwd" }'
@@ -287,7 +290,8 @@ routes.raw = { address = "{self}/line/raw", schema = "float" }
 [sources.plc]
 use = "modbus"
 into = "raw"
-config = { url = "tcp://{self}.local:4222", tags = "tags.csv" }
+connection = "plc"
+config.tags = "tags.csv"
 """
 
 
@@ -302,7 +306,7 @@ async def test_a_file_of_the_machine_needs_a_permission_and_one_of_the_rules_doe
     )
     await fleet.start("site-1")
     code, said = await fleet.run("rules apply", MODBUS)
-    assert (code, "--allow-files" in said) == (1, True), said
+    assert (code, "add it to `files`" in said) == (1, True), said
     assert not await fleet.is_ready("site-1")
     rules = RULES.replace('"gateway.toml"', '["gateway.toml", "tags.csv"]')
     # Together, the files are almost as large as they may be.
@@ -367,11 +371,11 @@ def test_a_variable_cannot_change_the_structure_of_a_file() -> None:
     made = plan(file, broker="{self}.local", factor=2, subject='x", url = "${broker}')
     assert made.document.sources["plc"].config["subject"] == 'x", url = "${broker}'
     assert made.document.sinks["erp"].config["subject"] == "${literal}"
-    with pytest.raises(WiringError, match="broker is a table or a list"):
-        plan(FILE, broker=[], factor=2)
-    assert summary_of(plan(FILE, broker="{self}.local", factor=2)) == [
-        "source plc reads nats site-1.local:4222 into site-1/line/raw",
+    with pytest.raises(WiringError, match="factor is a table or a list"):
+        plan(FILE, broker="plc", factor=[])
+    assert summary_of(plan(FILE, broker="{self}", factor=2)) == [
+        "source plc reads nats site-1:4222 into site-1/line/raw",
         "network line reads site-1/line/raw",
         "network line writes site-1/line/scaled",
-        "sink erp writes site-1/line/scaled to nats site-1.local:4222",
+        "sink erp writes site-1/line/scaled to nats site-1:4222",
     ]

@@ -103,9 +103,7 @@ def stand_ins(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def start_gateway(mesh: SimulatedMesh, file: Path) -> mf.Node:
-    environment = plan.GatewayEnvironment(
-        Effects(write=["db:5432"], secrets=[f"{file.parent}/secrets@db:5432"])
-    )
+    environment = plan.GatewayEnvironment(Effects())
     return await mesh.start(("gateway", Gateway(file, environment).run))
 
 

@@ -59,11 +59,8 @@ class Gateway:
             "run",
             str(folder / "line.toml"),
             "--node=gateway",
-            f"--allow-files={folder}/logs",
-            "--allow-write=127.0.0.1:*",
-            f"--allow-secrets={folder}/secrets@127.0.0.1:*",
+            f"--context={bench.mesh.context.path}",
         ]
-        self._command += ["--allow-connect=127.0.0.1:*", f"--context={bench.mesh.context.path}"]
 
     async def start(self) -> None:
         with self._log.open("ab") as log:

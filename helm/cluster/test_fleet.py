@@ -63,7 +63,7 @@ class Release(Centre):
         self.meshfold("link", "invite", site, "--out=/tmp/link.token")
         return at_voter("water", "cat", "/tmp/link.token")
 
-    def start_workers(self, files: Path, database: str, otlp_url: str) -> None:
+    def start_workers(self, files: Path, otlp_url: str) -> None:
         run("kubectl", "create", "configmap", "app", *(f"--from-file={files / name}" for name in APPS))
         gateway = {"gateway.toml": (files / "recorder.toml").read_text()}
         self._upgrade(
@@ -73,7 +73,7 @@ class Release(Centre):
                     "app": "linked_centre:app",
                     "env": [{"name": "PYTHONPATH", "value": "/app"}],
                 },
-                {"name": "recorder", "gateway": {"files": gateway, "allow": {"write": [database]}}},
+                {"name": "recorder", "gateway": {"files": gateway}},
                 {"name": "link", "replicas": 1},
             ],
             otel={"endpoint": otlp_url},

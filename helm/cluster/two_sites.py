@@ -24,21 +24,20 @@ SCALES = f"{CONTROL_PLANE}:4300"
 RELAY = f"{CONTROL_PLANE}:4333"
 WEIGHTS_AT_ONCE = 100
 GATEWAY_POD = "pod/ship-meshfold-line-7-0"
-GATEWAY = f"""
+GATEWAY = """
 format = "meshfold-network/1"
 name = "line-7"
 connections = []
 
 [routes]
-weights = {{ address = "gateway/line-7/weights", schema = "int" }}
+weights = { address = "gateway/line-7/weights", schema = "int" }
 
 [sources.scales]
 use = "nats"
 into = "weights"
-config.url = "nats://{SCALES}"
+connection = "scales"
 config.subject = "weights"
 config.stream = "WEIGHTS"
-config.token = {{ "$file" = "/etc/meshfold/secrets/scales" }}
 """
 GATEWAY_WITH_CHANGES = GATEWAY.replace(
     "connections = []\n\n[routes]",
@@ -93,9 +92,10 @@ class TwoSites:
 
     def upgrade_ship(self, gateway_file: str) -> None:
         """Install or upgrade the ship with this file."""
+        token = {"$file": "/etc/meshfold/secrets/scales"}
         gateway = {
             "files": {"gateway.toml": gateway_file},
-            "allow": {"connect": [SCALES], "secrets": [f"/etc/meshfold/secrets/scales@{SCALES}"]},
+            "connections": {"scales": {"use": "nats", "url": f"nats://{SCALES}", "token": token}},
             "existingSecret": "line-7",
         }
         workers = [{"name": "link"}, {"name": "line-7", "gateway": gateway}]

@@ -203,9 +203,11 @@ workerDefaults:
   gateway:
     # -- Files of a gateway, by name: `gateway.toml` and the files that it reads. If set, this kind of worker runs as a single pod with a volume, and `app`, `replicas`, `persistence.enabled`, `updateStrategy` and `autoscaling` do not apply.
     files: {}
-    # -- Resources that the gateway may access: lists for `connect`, `write`, `listen`, `http`, `devices`, `files` and `secrets`, as in the table `[allow]` of meshfold.toml.
+    # -- Connections that the gateway file can name, as in the tables `[connections.NAME]` of meshfold.toml. A change replaces the pod.
+    connections: {}
+    # -- Resources of templates, and the directories of a file of the rules: lists for `connect`, `listen`, `http`, `devices`, `files` and `secrets`, as in the table `[allow]` of meshfold.toml.
     allow: {}
-    # -- Secret whose entries the gateway file can reference as /etc/meshfold/secrets/KEY. List each with its server in `allow.secrets`.
+    # -- Secret whose entries the connections and `gateway.toml` can reference as /etc/meshfold/secrets/KEY.
     existingSecret: ""
   # -- Values that replace those of `image`, for an image with your app.
   image: {}

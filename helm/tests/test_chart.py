@@ -222,15 +222,20 @@ def test_workers_scale_by_lag_as_the_manual_shows(chart: Chart) -> None:
     assert autoscaler["spec"]["metrics"] == values["workers"][0]["autoscaling"]["metrics"]
 
 
-def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_pod(chart: Chart) -> None:
+def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_pod(
+    chart: Chart, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from meshfold_mesh.member.config.settings import load_connections
+
+    database = {"url": "postgresql://a@db/a", "password": {"$file": "/etc/meshfold/secrets/db"}}
+    meter = {"device": "/dev/ttyS0", "baud": 1_000_000}
+    connections = {"db": {"use": "postgres", "write": True, **database}, "meter": {"use": "serial", **meter}}
+
     def render(text: str) -> dict[str, Any]:
         gateway = {
             "files": {"gateway.toml": text},
-            "allow": {
-                "connect": ["a:1", "b:2"],
-                "write": ["db:3"],
-                "secrets": ["/etc/meshfold/secrets@db:3"],
-            },
+            "connections": connections,
+            "allow": {"http": ["a:1", "b:2"]},
             "existingSecret": "db",
         }
         defaults = {"replicas": 3, "persistence": {"enabled": False}}
@@ -249,8 +254,11 @@ def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_p
     assert {mount["name"] for mount in app["volumeMounts"]} <= volumes
     env = {variable["name"]: variable.get("value") for variable in app["env"]}
     assert env["MESHFOLD_APP"] == "/etc/meshfold/gateway/gateway.toml"
-    allowed = [env[f"MESHFOLD_ALLOW_{effect}"] for effect in ("CONNECT", "WRITE", "SECRETS")]
-    assert allowed == ["a:1,b:2", "db:3", "/etc/meshfold/secrets@db:3"]
+    assert env["MESHFOLD_ALLOW_HTTP"] == "a:1,b:2"
+    monkeypatch.setenv("MESHFOLD_CONNECTIONS", env["MESHFOLD_CONNECTIONS"])
+    loaded = [(own.use, own.write, own.settings) for own in load_connections(None).values()]
+    assert loaded == [("postgres", True, database), ("serial", False, meter)]
+    assert isinstance(loaded[1][2]["baud"], int)
     assert render('name = "b"\n')["StatefulSet"] == objects["StatefulSet"]
 
 

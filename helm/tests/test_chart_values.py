@@ -65,7 +65,17 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"broker": {"url": "nats://me:s3cret@broker:4222"}}, "broker.url: the URL contains a login"),
     ({"voters": {"app": "kiln.control:app"}}, "'/voters/app': 'kiln.control:app' does not match pattern"),
     ({"extraVolumeMounts": [{"name": "join", "mountPath": "/x"}]}, "the volume join has a join token"),
-    ({"workers": [{"name": "w", "gateway": {"existingSecret": "db"}}]}, "no server may receive"),
+    *(
+        ({"workers": [{"name": "w", "gateway": {"connections": {"db": connection}}}]}, error)
+        for connection, error in (
+            (
+                {"use": "postgres", "password": {"$file": "/etc/meshfold/secrets/db"}},
+                "gateway.existingSecret",
+            ),
+            ({"use": "postgres", "password": "s3cret"}, "password"),
+            ({"url": "postgresql://a@db/a"}, "use"),
+        )
+    ),
     ({"voters": {"replicas": "3"}}, "'/voters/replicas': value must be one of"),
     ({"health": {"port": "8080"}}, "'/health/port': got string, want integer"),
     ({"health": {"port": 80}}, "'/health/port': minimum: got 80, want 1,024"),
@@ -190,9 +200,8 @@ STAGES: dict[str, dict[str, Any]] = {
     "workerDefaults.autoscaling.metrics": {"workerDefaults": {"autoscaling": {"enabled": True}}},
     "workerDefaults.api.insecure": {"workerDefaults": {"app": "api", "api": {"tlsSecret": "certificate"}}},
     "workerDefaults.gateway.allow": GATEWAY,
-    "workerDefaults.gateway.existingSecret": merged(
-        GATEWAY, {"workerDefaults": {"gateway": {"allow": {"secrets": ["/etc/meshfold/secrets@db:5432"]}}}}
-    ),
+    "workerDefaults.gateway.connections": GATEWAY,
+    "workerDefaults.gateway.existingSecret": GATEWAY,
     "gatewayFiles": {"rules": {"nodes": {}}},
     "links.invite": {"workers": [{"name": "link"}]},
     "links.join": {"workers": [{"name": "link"}]},
@@ -224,7 +233,8 @@ OTHERS: dict[str, Any] = {
     "rules": {"nodes": {}},
     "workerDefaults.autoscaling.metrics": [{"type": "External"}],
     "workerDefaults.gateway.files": {"gateway.toml": ""},
-    "workerDefaults.gateway.allow": {"connect": ["mqtt:1883"]},
+    "workerDefaults.gateway.allow": {"http": ["erp:443"]},
+    "workerDefaults.gateway.connections": {"broker": {"use": "mqtt", "url": "mqtt://broker"}},
     "workerDefaults.persistence.size": "9Gi",
     "workerDefaults.persistence.accessModes": ["ReadWriteOncePod"],
     "workerDefaults.persistence.retentionPolicy": {"whenScaled": "Delete"},

@@ -38,7 +38,7 @@ class Centre(ABC):
         """Invite a site."""
 
     @abstractmethod
-    def start_workers(self, files: Path, database: str, otlp_url: str) -> None:
+    def start_workers(self, files: Path, otlp_url: str) -> None:
         """Start the apps in a folder, and the link."""
 
     @abstractmethod
@@ -87,12 +87,11 @@ class ProcessMesh(Centre):
         self._stack.callback(machine.stop)
         self._nodes[name] = NodeProcess.joining(self, machine, *options)
 
-    def start_workers(self, files: Path, database: str, otlp_url: str) -> None:
+    def start_workers(self, files: Path, otlp_url: str) -> None:
         environ = {"PYTHONPATH": str(files), "OTEL_EXPORTER_OTLP_ENDPOINT": otlp_url}
         for name in ("centre-1", "centre-2"):
             self.start(name, environ, "--app", "linked_centre:app")
-        allowed = {"MESHFOLD_ALLOW_WRITE": database}
-        self.start("recorder", environ | allowed, "--app", str(files / "recorder.toml"))
+        self.start("recorder", environ, "--app", str(files / "recorder.toml"))
         self.start("link-1", environ)
 
     def kill(self, node: str) -> None:

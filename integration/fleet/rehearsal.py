@@ -177,12 +177,12 @@ class _Fleet:
         self._island.start("link-1", {})
         environ = {"PYTHONPATH": str(self._files[self._island])}
         self._island.start("centre-1", environ, "--app", "linked_centre:island")
-        self._centre.start_workers(self._files[self._centre], database, otlp_url)
+        self._centre.start_workers(self._files[self._centre], otlp_url)
 
     async def _start_office(self) -> None:
         office = self._machine("office")
         host, port = self._centre.broker
-        office.environ |= {"NATS_URL": f"nats://{host}:{port}", "MESHFOLD_ALLOW_FILES": "tariffs"}
+        office.environ["NATS_URL"] = f"nats://{host}:{port}"
         (office.folder / "office.toml").write_text(files.OFFICE)
         self._tariff_file.parent.mkdir()
         self._tariff_file.write_text("since,cents\n")

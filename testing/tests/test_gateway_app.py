@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.actors import Effects
 from meshfold.connectors import Setup
 from meshfold.testing import GatewayApp, SimulatedMesh
 from meshfold_core.errors import EffectDenied, WiringError
@@ -123,8 +122,11 @@ async def test_a_connector_of_the_test_replaces_one_by_name(mesh: SimulatedMesh,
 
 
 async def test_a_file_that_a_machine_would_reject_does_not_start(mesh: SimulatedMesh, file: Path) -> None:
-    with pytest.raises(EffectDenied, match=r"press\.invalid"):
-        await mesh.start(GatewayApp(file, allow=Effects(connect=["erp.invalid:4222"])))
+    sink = 'sinks.copy = { use = "nats", of = "a", connection = "erp", config.subject = "a" }'
+    head = 'format = "meshfold-network/1"\nname = "a"\nroutes.a = { address = "a/b/c", schema = "int" }'
+    await asyncio.to_thread(file.write_text, f"{head}\n{sink}")
+    with pytest.raises(EffectDenied, match="erp may not write"):
+        await mesh.start(GatewayApp(file, connections={"erp": {"use": "nats", "url": "nats://erp.invalid"}}))
     await asyncio.to_thread(file.write_text, TEXT.replace("stream =", "streem ="))
     with pytest.raises(WiringError, match="streem"):
         await mesh.start(GatewayApp(file))

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from meshfold_core.errors import EffectDenied, WiringError
 from meshfold_core.folder import Folder, open_to_read
 
-__all__ = ("Effects", "split_address", "split_secret", "split_url")
+__all__ = ("Effects", "read_secret", "split_address", "split_secret", "split_url")
 
 _PORTS: Final = {"http": 80, "https": 443}
 _PORT_MAX: Final = 65_535
@@ -41,9 +41,8 @@ class Effects:
         compared by name
     :param listen: addresses on which a server may listen, in the same form
     :param programs: programs that may be started, by the name or path with which they are started
-    :param connect: servers from which sources and cameras may read, as `host:port`
+    :param connect: servers from which cameras may read, as `host:port`
     :param devices: devices that may be opened for reading, such as `/dev/video0`, or folders of them
-    :param write: servers and devices to which sinks and setpoints may write, in the same forms
     :param secrets: passwords and keys, each as `SECRET@host:port` with a server for which it may be used.
         `SECRET` is a file, a folder, or an environment variable as `$NAME`. Repeat it for each further
         server. The server of the network's own certificate and key is the address on which it listens
@@ -57,23 +56,20 @@ class Effects:
     programs: Sequence[str] = ()
     connect: Sequence[str] = ()
     devices: Sequence[str | os.PathLike[str]] = ()
-    write: Sequence[str] = ()
     secrets: Sequence[str] = ()
 
     def __post_init__(self) -> None:
-        for name in ("files", "http", "listen", "programs", "connect", "devices", "write", "secrets"):
+        for name in ("files", "http", "listen", "programs", "connect", "devices", "secrets"):
             given = getattr(self, name)
             if isinstance(given, str | os.PathLike) or "" in given:
                 raise WiringError(f"{name} cannot be {given!r}", fix="use a list of names", item=name)
             # Links are resolved now, so that a later link or working directory allows nothing more.
             if name == "files":
                 given = map(os.path.realpath, given)
-            elif name in ("devices", "write"):
+            elif name == "devices":
                 # Links change when a device is plugged in or a secret is renewed,
                 # so those are resolved at each use.
-                given = (
-                    own if name == "write" and _is_address(own) else os.path.abspath(own) for own in given
-                )
+                given = map(os.path.abspath, given)
             elif name == "secrets":
                 given = (
                     f"{secret if secret.startswith('$') else os.path.abspath(secret)}@{server}"
@@ -172,16 +168,8 @@ class Effects:
         ((kind, name),) = secret.items()
         if kind == "$env":
             self._check_variable(f"${name}", server)
-        try:
-            if kind == "$env":
-                text = os.environ[name]
-            else:
-                with io.TextIOWrapper(open_to_read(self.check_secret(name, server)), "utf-8") as file:
-                    text = file.read()
-        except (KeyError, OSError, UnicodeError) as error:
-            what = f"the secret {name:.300} cannot be read ({type(error).__name__})"
-            raise WiringError(what, fix="provide it as text", item="secret") from None
-        return text.rstrip("\r\n")
+            return read_secret(name)
+        return read_secret(self.check_secret(name, server))
 
     def check_connect(self, address: str) -> tuple[str, int]:
         """Return the host and the port of an address.
@@ -192,17 +180,6 @@ class Effects:
         host, port = split_address(address)
         self._check("connect", self.connect, host, port or 0)
         return host, port or 0
-
-    def check_write(self, target: str) -> None:
-        """Check that a server, given as `host:port`, or a device may be written to.
-
-        :raises EffectDenied: if it is not in `write`
-        """
-        if _is_address(target):
-            host, port = split_address(target)
-            self._check("write", list(filter(_is_address, self.write)), host, port or 0)
-        else:
-            _within("write", [os.path.realpath(own) for own in self.write if not _is_address(own)], target)
 
     def check_url(self, url: str) -> tuple[str, int]:
         """Return the host and the port of a URL.
@@ -233,7 +210,7 @@ class Effects:
             raise _denied("programs", program)
 
     def check(self, effect: str, target: str) -> None:
-        """Check a target of `files`, `devices`, `connect`, `write`, `listen` or `secrets`, in their form.
+        """Check a target of `files`, `devices`, `connect`, `listen` or `secrets`, in their form.
 
         :raises EffectDenied: if it is not allowed, is a folder of `files` with secrets in it,
             or the effect is another one
@@ -244,7 +221,6 @@ class Effects:
             "devices": self.check_device,
             "connect": self.check_connect,
             "listen": self.check_listen,
-            "write": self.check_write,
             "secrets": self._check_use,
         }
         if effect not in checks:
@@ -274,6 +250,24 @@ class Effects:
     def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
         if not any(_matches(address, host, port) for address in allowed):
             raise _denied(effect, f"{host}:{port}")
+
+
+def read_secret(place: Path | str) -> str:
+    """Return a secret without a final line break. Nothing is checked.
+
+    :param place: the path of a file, without links, or the name of an environment variable
+    :raises WiringError: if it cannot be read
+    """
+    try:
+        if isinstance(place, str):
+            text = os.environ[place]
+        else:
+            with io.TextIOWrapper(open_to_read(place), "utf-8") as file:
+                text = file.read()
+    except (KeyError, OSError, UnicodeError) as error:
+        what = f"the secret {place!s:.300} cannot be read ({type(error).__name__})"
+        raise WiringError(what, fix="provide it as text", item="secret") from None
+    return text.rstrip("\r\n")
 
 
 def _real_paths(secrets: Sequence[str]) -> list[str]:

@@ -18,10 +18,7 @@ from benchmarks.workloads.gateways.plant import Plant
 
 __all__ = ("measure_disk", "measure_modbus", "measure_mqtt", "measure_traffic")
 
-_RUN = (
-    "-m meshfold network run gateway.toml --node gateway"
-    " --allow-connect 127.0.0.1:* --allow-write 127.0.0.1:* --allow-files history"
-)
+_RUN = "-m meshfold network run gateway.toml --node gateway"
 _OURS = [sys.executable, *_RUN.split()]
 _THEIRS = ["telegraf", "--quiet", "--config=gateway.toml"]
 

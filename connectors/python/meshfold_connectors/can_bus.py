@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Final
 
 import can
 
@@ -67,6 +67,8 @@ class CanBus:
         messages
     """
 
+    connection_settings = ("channel", "interface", "bitrate", "fd")
+    example_connection: ClassVar[Mapping[str, object]] = {"channel": "NAME"}
     replays = False
     stamps_readings = True
 

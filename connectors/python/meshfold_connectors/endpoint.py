@@ -16,10 +16,11 @@ __all__ = ("Endpoint", "Reach")
 
 
 class Reach(NamedTuple):
-    """An external resource that a connector uses. The operator must allow it before a gateway file can.
+    """An external resource that a connector uses.
 
-    :param effect: `connect`, `listen`, `devices`, `files` or `write`, as in `Effects`. For a sink, and for a
-        source with setpoints, the gateway itself requires `write` for each `connect` and `devices`
+    :param effect: `connect` for a server, `devices`, `listen`, `files`, or `write` for a peer to which a
+        source writes by itself. A gateway file of the rules gets `files` from the allow list of the machine,
+        and the others only from a connection
     """
 
     effect: str
@@ -81,5 +82,5 @@ class Endpoint(NamedTuple):
 
     @property
     def reach(self) -> Reach:
-        """The permission that a connection to this endpoint requires."""
+        """This endpoint, for the attribute `reaches` of a connector."""
         return Reach("connect", self.address)

@@ -83,6 +83,7 @@ class FileSource:
     :raises WiringError: if a duration is invalid
     """
 
+    connection_settings = ()
     replays = True
     #: whether the files have further rows
     holds_readings = True

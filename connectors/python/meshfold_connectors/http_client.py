@@ -1,7 +1,7 @@
 """The HTTP client of the connectors, built on httpx: logins, bounded responses and `Retry-After`.
 
 Redirects are not followed, and proxies of the environment are not used, so a request reaches only the
-addresses that the operator has allowed.
+servers of its connection.
 """
 
 from __future__ import annotations
@@ -22,15 +22,30 @@ from urllib.parse import quote_plus, urlencode
 import httpx
 import msgspec
 
-from meshfold_connectors.endpoint import Endpoint, Reach
+from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, TooLarge
 from meshfold_core.http_parsing import charset_of, make_h11_linear
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.ports.message_budget import MESSAGE_BYTES_MAX
 
-__all__ = ("HttpClient", "HttpLogin", "Response", "http_endpoint", "url_of")
+__all__ = ("REQUEST_SETTINGS", "HttpClient", "HttpLogin", "Response", "http_endpoint", "url_of")
 
+#: The connection settings of the source and the sink. Even the path is one, because a device can take a GET
+#: for a command, and a server can have a page that repeats the login.
+REQUEST_SETTINGS: Final = (
+    "url",
+    "method",
+    "headers",
+    "token",
+    "token_header",
+    "password",
+    "token_url",
+    "client_id",
+    "client_secret",
+    "token_parameters",
+    "tls",
+)
 ANSWER_CHARS_MAX: Final = 200
 RETRY_AFTER_S_MAX: Final = 86_400.0
 #: A delay up to this length is slept. A longer one is reported, until a later attempt finds it over.
@@ -127,8 +142,7 @@ class HttpClient:
         self.reaches = [endpoint.reach]
         if login.token_url is not None:
             self._token_endpoint = http_endpoint(login.token_url, None)
-            # The request for a token is a POST, whose path and body the settings choose.
-            self.reaches.append(Reach("write", self._token_endpoint.address))
+            self.reaches.append(self._token_endpoint.reach)
         self._client: httpx.AsyncClient | None = None
         self._access_token = ""
         self._renew_s = -math.inf

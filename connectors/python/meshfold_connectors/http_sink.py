@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 from urllib.parse import quote
 
 import httpx
 
-from meshfold_connectors.http_client import HttpClient, HttpLogin, http_endpoint, url_of
+from meshfold_connectors.http_client import REQUEST_SETTINGS, HttpClient, HttpLogin, http_endpoint, url_of
 from meshfold_connectors.messages import has_placeholder, json_of, name_for, partial_headers, payload_of
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Publication, Server
@@ -59,6 +59,9 @@ class HttpSink:
         `HttpSource`
     :raises ConfigError: if an argument is invalid
     """
+
+    connection_settings = REQUEST_SETTINGS
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "http://NAME"}
 
     def __init__(
         self,

@@ -9,13 +9,20 @@ import zlib
 from collections import deque
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 
 import httpx
 
 from meshfold_connectors.decoder import MessageDecoder, MessageExpression
-from meshfold_connectors.endpoint import Endpoint, Reach
-from meshfold_connectors.http_client import HttpClient, HttpLogin, Response, http_endpoint, url_of
+from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.http_client import (
+    REQUEST_SETTINGS,
+    HttpClient,
+    HttpLogin,
+    Response,
+    http_endpoint,
+    url_of,
+)
 from meshfold_connectors.http_position import HttpPoll, HttpPosition
 from meshfold_connectors.http_template import RequestTemplate
 from meshfold_connectors.tls import Tls
@@ -68,7 +75,7 @@ class HttpSource:
     :param fields: expressions that split, filter and convert a body into readings. See
         `docs/reference/messages.md`. By default, the whole body is the value
     :param key: the default key of the readings
-    :param method: the method of each request. In a gateway file, POST needs `write` in the allow list
+    :param method: the method of each request
     :param body: the body of each request, which is JSON unless `headers` says otherwise
     :param headers: further headers of each request
     :param timeout: the time for one request, including a login. At most 25 s
@@ -89,6 +96,10 @@ class HttpSource:
     :raises ConfigError: if an argument is invalid
     :raises WiringError: if a duration is invalid
     """
+
+    #: An expression can give any text, so those for the page and the cursor also decide what is requested.
+    connection_settings = (*REQUEST_SETTINGS, "body", "next_page", "initial_page", "cursor", "initial_cursor")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "http://NAME"}
 
     def __init__(
         self,
@@ -118,9 +129,7 @@ class HttpSource:
             token, password, token_header, token_url, client_id, client_secret, token_parameters
         )
         self._client = HttpClient(http_endpoint(url, tls), login, headers)
-        self.reaches = list(self._client.reaches)
-        if method != "GET":
-            self.reaches.append(Reach("write", self._client.endpoint.address))
+        self.reaches = self._client.reaches
         # One URL often takes both the queries and the commands that are sent with POST.
         self.topic_filters = [_filter_of(self._client.endpoint)] if method == "GET" else []
         content_type = httpx.Headers(headers).get("Content-Type", "application/json")

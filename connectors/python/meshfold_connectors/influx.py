@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 from urllib.parse import parse_qs
 
 from meshfold_connectors.http_client import HttpClient, HttpLogin, http_endpoint, url_of
@@ -79,6 +79,8 @@ class Influx:
     :raises ConfigError: if an argument is invalid
     """
 
+    connection_settings = ("url", "token", "password", "tls")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "http://NAME/write?db=example"}
     batch = 5000
 
     def __init__(

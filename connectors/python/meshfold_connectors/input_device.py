@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 
 import evdev
 from evdev import ecodes
@@ -63,6 +63,8 @@ class InputDevice:
     :raises ConfigError: if an argument is invalid
     """
 
+    connection_settings = ("device", "grab")
+    example_connection: ClassVar[Mapping[str, object]] = {"device": "/dev/NAME"}
     replays = False
 
     def __init__(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias, TypeVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
@@ -217,6 +217,17 @@ class KafkaSource:
     :raises ConfigError: if an argument is invalid, or the extra `avro` is needed and not installed
     """
 
+    connection_settings = (
+        "url",
+        "group",
+        "password",
+        "mechanism",
+        "tls",
+        "schema_registry",
+        "schema_registry_password",
+        "schema_registry_tls",
+    )
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "kafka://NAME"}
     replays = True
 
     #: whether the last `read` has left messages
@@ -397,6 +408,9 @@ class KafkaSink:
     :param envelope: send a JSON object with `id`, `device`, `key`, `time` (in ns) and `value`
     :raises ConfigError: if an argument is invalid
     """
+
+    connection_settings = ("url", "password", "mechanism", "tls")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "kafka://NAME"}
 
     def __init__(
         self,

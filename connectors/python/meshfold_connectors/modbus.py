@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 
 from pymodbus import FramerType
 from pymodbus.client import AsyncModbusSerialClient, AsyncModbusTcpClient, AsyncModbusTlsClient
@@ -104,6 +104,8 @@ class Modbus:
     :raises WiringError: if a duration is invalid
     """
 
+    connection_settings = ("url", "tls", "baud", "parity", "stop_bits")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "tcp://NAME"}
     replays = False
     stamps_readings = True
     holds_readings = False

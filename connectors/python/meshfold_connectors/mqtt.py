@@ -11,7 +11,7 @@ import functools
 import itertools
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 import msgspec
 from paho.mqtt import client as paho
@@ -112,6 +112,9 @@ class MqttSource:
     :param version: the MQTT protocol version
     :raises ConfigError: if an argument is invalid
     """
+
+    connection_settings = ("url", "sparkplug", "password", "tls", "client_id", "version")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "mqtt://NAME"}
 
     def __init__(
         self,
@@ -405,6 +408,9 @@ class MqttSink:
         silent. The sink subscribes to this topic, and corrects a late `offline` of the node before a failover
     :raises ConfigError: if an argument is invalid
     """
+
+    connection_settings = ("url", "password", "tls", "client_id", "version")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "mqtt://NAME"}
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ import hashlib
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from nats.aio.client import Client
 from nats.aio.msg import Msg
@@ -143,6 +143,9 @@ class NatsSource:
     :raises ConfigError: if an argument is invalid
     """
 
+    connection_settings = ("url", "password", "token", "tls")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "nats://NAME"}
+
     #: whether the last `read` has left messages
     has_backlog = False
 
@@ -164,7 +167,7 @@ class NatsSource:
         levels = [None if token in ("*", ">") else token for token in subject.split(".")]
         servers = [Server.at("nats", self._server.endpoint)]
         self.topic_filters = [TopicFilter(servers, levels, is_prefix=subject.split(".")[-1] == ">")]
-        self._stream = stream
+        self._stream = _checked_stream(stream)
         self._decoder = MessageDecoder(fields, ".")
         self._consumer: Any = None
         self._unacknowledged: list[Msg] = []
@@ -326,6 +329,9 @@ class NatsSink:
     :raises ConfigError: if an argument is invalid
     """
 
+    connection_settings = ("url", "password", "token", "tls")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "nats://NAME"}
+
     def __init__(
         self,
         url: str,
@@ -341,7 +347,7 @@ class NatsSink:
         self.reaches = [self._server.endpoint.reach]
         self._subject = _checked(subject)
         self.publication = Publication([Server.at("nats", self._server.endpoint)], subject, ".")
-        self._stream = stream
+        self._stream = _checked_stream(stream)
         self._envelope = envelope
 
     async def open(self, setup: Setup) -> None:
@@ -398,3 +404,10 @@ def _checked(subject: str) -> str:
     if not all(subject.split(".")) or not subject.isprintable() or " " in subject:
         raise ConfigError(f"{subject!r:.100} is not a subject", item="subject")
     return subject
+
+
+def _checked_stream(stream: str | None) -> str | None:
+    """The library puts the name into a subject and a header as it is, where it could add a command."""
+    if stream is not None and not (stream and stream.isprintable() and set(stream).isdisjoint(" .*>")):
+        raise ConfigError(f"{stream!r:.100} is not the name of a stream", item="stream")
+    return stream

@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Iterable, Mapping
 from datetime import UTC
-from typing import Any, Final, Literal, cast
+from typing import Any, ClassVar, Final, Literal, cast
 
 import msgspec
 from asyncua import ua
@@ -95,6 +95,8 @@ class OpcUa:
     :raises WiringError: if the duration is invalid
     """
 
+    connection_settings = ("url", "password", "tls")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "opc.tcp://NAME"}
     replays = False
 
     def __init__(

@@ -68,6 +68,7 @@ class Parquet:
     :param folder: the output folder. It is created if its parent exists
     """
 
+    connection_settings = ()
     batch = 65_536
     linger = "5m"
 

@@ -9,10 +9,10 @@ import contextlib
 import functools
 import math
 import random
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from operator import attrgetter
-from typing import Any, Final, cast
+from typing import Any, ClassVar, Final, cast
 from urllib.parse import unquote
 
 import asyncpg
@@ -97,6 +97,9 @@ class Postgres:
         no columns for them
     :raises ConfigError: if an argument is invalid
     """
+
+    connection_settings = ("url", "password", "tls")
+    example_connection: ClassVar[Mapping[str, object]] = {"url": "postgresql://example@NAME/example"}
 
     def __init__(
         self,

@@ -11,7 +11,7 @@ import termios
 import time
 import tty
 from collections.abc import Mapping
-from typing import Any, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 
 import serial
 
@@ -53,6 +53,8 @@ class SerialLines:
     :raises ConfigError: if an argument is invalid
     """
 
+    connection_settings = ("device", "baud", "data_bits", "parity", "stop_bits")
+    example_connection: ClassVar[Mapping[str, object]] = {"device": "/dev/NAME", "baud": 9600}
     replays = False
 
     def __init__(

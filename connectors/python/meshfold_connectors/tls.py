@@ -42,7 +42,6 @@ class Tls:
         """Return the names of `ca`, `cert` and `key` for a library that is about to read them.
 
         :raises OSError: if one is not a regular file
-        :raises EffectDenied: if a gateway file has named one, and it no longer leads to an allowed file
         """
         ca, cert, key = (
             None if given is None else AllowedPath.of(given).file_name()

@@ -14,7 +14,6 @@ import meshfold as mf
 from connectors.tests.support.api_client import ApiClient, values_of
 from connectors.tests.support.running_gateway import running
 from mesh.tests.support.node_parts import parts_of
-from meshfold.actors import Effects
 from meshfold.mesh import Reply
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.conformance.harness import Harness, until
@@ -42,7 +41,7 @@ async def test_it_waits_for_its_port_and_serves_its_routes_after_an_offline_rest
     file = tmp_path / "line.toml"
     file.write_text(FILE % address)
     taken = socket.create_server(("127.0.0.1", server.port))
-    async with running(bench, file, Effects(listen=[address])) as (_, nodes):
+    async with running(bench, file) as (_, nodes):
         await until(lambda: "the HTTP API has not started" in caplog.text)
         taken.close()
         await bench.until_problem(nodes[0], "the HTTP API", is_there=False)
@@ -50,7 +49,7 @@ async def test_it_waits_for_its_port_and_serves_its_routes_after_an_offline_rest
     assert bench.mesh.server is not None
     bench.mesh.server.stop()
     async with (
-        running(bench, file, Effects(listen=[address])) as (_, nodes),
+        running(bench, file) as (_, nodes),
         ApiClient(f"http://{address}") as client,
     ):
         await until(server.answers)

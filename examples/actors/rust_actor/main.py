@@ -25,7 +25,7 @@ with (
     mesh.node("hub") as hub,
 ):
     command = [sys.executable, "-m", "meshfold", "network", "run", GATEWAY, "--node", "crane"]
-    command += ["--state-dir", state, "--var", f"logs={logs}", "--allow-files", logs]
+    command += ["--state-dir", state, "--var", f"logs={logs}"]
     results = hub.stream(cycles, since="first").blocking(timeout=120)
     for loads, completed in RUNS:
         print("the gateway starts, and reads", loads)

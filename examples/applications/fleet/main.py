@@ -39,7 +39,7 @@ def start_centre(programs: Programs) -> None:
     programs.start_mesh("water", 4301, "rules.toml")
     for name in ("centre-1", "centre-2"):
         start_node(programs, name, "--app", "centre:app")
-    start_node(programs, "recorder", "--app", "recorder.toml", "--config", "recorder-settings.toml")
+    start_node(programs, "recorder", "--app", "recorder.toml")
 
 
 def start_node(programs: Programs, name: str, *options: object) -> None:

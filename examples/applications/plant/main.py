@@ -20,7 +20,7 @@ def start_plant(programs: Programs) -> None:
     """
     programs.start("press", sys.executable, "-m", "meshfold.ops.demo.modbus_press", 5020, port=5020)
     for name in ("gateway", "recorder"):
-        command = ("meshfold", "network", "run", f"{name}.toml", "--node", name, "--config", "allowed.toml")
+        command = ("meshfold", "network", "run", f"{name}.toml", "--node", name)
         programs.start(name, *command, site="plant")
     for name in ("alarm-1", "alarm-2"):
         programs.start(name, sys.executable, "alarm.py", name, site="plant")

@@ -33,6 +33,10 @@
 - name: MESHFOLD_ALLOW_{{ upper $effect }}
   value: {{ join "," $targets | quote }}
 {{- end }}
+{{- with .connections }}
+- name: MESHFOLD_CONNECTIONS
+  value: {{ toJson . | quote }}
+{{- end }}
 {{- end }}
 {{- with $.Values.broker.externalUrl }}
 - name: MESHFOLD_INVITE_NATS

@@ -77,8 +77,11 @@
 {{- if and .command (or .gateway.files .read) -}}
 {{- fail (printf "workers: %s has a command, which runs instead of gateway.files and read: remove one of them" .name) -}}
 {{- end -}}
-{{- if and .gateway.existingSecret (not .gateway.allow.secrets) -}}
-{{- fail (printf "workers: no server may receive gateway.existingSecret of %s: add /etc/meshfold/secrets/KEY@HOST:PORT to gateway.allow.secrets" .name) -}}
+{{- $worker := . -}}
+{{- range $name, $connection := .gateway.connections -}}
+{{- if and (contains "\"/etc/meshfold/secrets/" (toJson $connection)) (not $worker.gateway.existingSecret) -}}
+{{- fail (printf "workers: the connection %s of %s refers to /etc/meshfold/secrets: set gateway.existingSecret" $name $worker.name) -}}
+{{- end -}}
 {{- end -}}
 {{- if and (eq .app "api") (not .api.tlsSecret) (not .api.insecure) -}}
 {{- fail (printf "workers: %s would serve the HTTP API without TLS: set api.tlsSecret, or api.insecure if an ingress terminates TLS" .name) -}}

@@ -9,7 +9,7 @@ import pytest
 
 from meshfold.core.errors import ConfigError
 from meshfold_mesh.member.config import configured_login, json_schema, load_settings, nats_context
-from meshfold_mesh.member.config.settings import load_allow_settings
+from meshfold_mesh.member.config.settings import load_allow_settings, load_connections
 
 
 @pytest.fixture(autouse=True)
@@ -168,3 +168,23 @@ def test_what_files_may_use_adds_up_from_the_file_the_variables_and_the_options(
         ["a:1", "b:2", "c:3", "d:4"],
         [f"{tmp_path}/keys@a:1", "$TOKEN@a:1"],
     )
+
+
+def test_connections_come_from_the_file_and_the_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "meshfold.toml"
+    file.write_text('[connections.a]\nuse = "nats"\nurl = "nats://a"\n[connections.b]\nuse = "nats"\n')
+    monkeypatch.setenv("MESHFOLD_CONNECTIONS", '{"b": {"use": "mqtt", "write": true}}')
+    assert load_connections(file) == {
+        "a": ("nats", False, {"url": "nats://a"}, tmp_path),
+        "b": ("mqtt", True, {}, tmp_path),
+    }
+    for text, error in (
+        ("[", "not valid"),
+        ('{"b": {}}', "no connector"),
+        ('{"b": {"use": "a", "write": "no"}}', "'no'"),
+    ):
+        monkeypatch.setenv("MESHFOLD_CONNECTIONS", text)
+        with pytest.raises(ConfigError, match=f"MESHFOLD_CONNECTIONS.*{error}"):
+            load_connections(file)

@@ -32,14 +32,18 @@ def test_check_lists_what_the_new_gateway_needs_and_its_unit_may_write_that(tmp_
     command("new", "gateway", tmp_path / "line")
     file = tmp_path / "line/gateway.toml"
     lines = command("network", "check", file, "--strict").splitlines()
-    assert {"needs --allow-connect 127.0.0.1:5020", "needs the extra meshfold[modbus]"} < set(lines)
-    assert {"needs --allow-listen 127.0.0.1:8090", "needs the extra meshfold[ui]"} < set(lines)
+    assert {"needs the extra meshfold[modbus]", "needs the extra meshfold[ui]"} < set(lines)
+    assert not any("allow" in line for line in lines[:-1])
     assert lines[-1] == f"{file}: 1 sources, 1 actors, 0 sinks, 0 errors, 0 warnings"
     assert "mean" in command("network", "show", file)
-    unit = node_unit(
-        "line", "line", Path("/var/lib/line"), [f"--config={tmp_path}/line/meshfold.toml"], None, "[::1]:1"
-    )
-    assert f'ReadWritePaths="/var/lib/line" "-{tmp_path}/line/pages"\n' in unit.text
+    sinks = '[sinks.rows]\nuse = "parquet"\nof = "means"\nconfig.folder = "rows"\n'
+    sinks += '[sinks.erp]\nuse = "http"\nof = "means"\nconnection = "erp"\n'
+    file.write_text(file.read_text() + sinks)
+    assert 'needs the connection erp with use = "http", write = true' in command("network", "check", file)
+    (tmp_path / "settings.toml").write_text('allow.files = ["data"]')
+    options = [f"--app={file}", f"--config={tmp_path}/settings.toml"]
+    unit = node_unit("line", "line", Path("/var/lib/line"), options, None, "[::1]:1")
+    assert f'ReadWritePaths="/var/lib/line" "-{tmp_path}/data" "-{tmp_path}/line/rows"\n' in unit.text
 
 
 def test_run_starts_the_accepted_version_of_a_file_that_is_no_longer_recognisable(
@@ -72,9 +76,8 @@ async def test_the_new_gateway_shows_the_means_of_the_demonstration_device(
     press.command = [sys.executable, "-m", "meshfold.ops.demo.modbus_press", str(press.port)]
     gateway = ServerProcess(folder)
     file = folder / "gateway.toml"
-    for path in (file, folder / "meshfold.toml"):
-        text = path.read_text().replace(":5020", f":{press.port}").replace(":8090", f":{gateway.port}")
-        path.write_text(text.replace('"5s"', '"1s"'))
+    text = file.read_text().replace(":5020", f":{press.port}").replace(":8090", f":{gateway.port}")
+    file.write_text(text.replace('"5s"', '"1s"'))
     gateway.command = [
         sys.executable,
         "-m",
@@ -84,9 +87,9 @@ async def test_the_new_gateway_shows_the_means_of_the_demonstration_device(
         "--name=gateway",
         f"--state-dir={mesh.state_dir}",
     ]
-    gateway.command += ["--app=gateway.toml", "--config=meshfold.toml"]
+    gateway.command += ["--app=gateway.toml"]
     gateway.options = {"stdin": subprocess.DEVNULL}
-    probe = ("network", "probe", file, "--config", folder / "meshfold.toml")
+    probe = ("network", "probe", file)
     try:
         assert "press: ConnectionError: cannot connect" in await asyncio.to_thread(command, *probe, code=1)
         await press.start()

@@ -53,7 +53,7 @@ config.folder = "out"
 
 @contextmanager
 def running(folder: Path, port: int) -> Generator[None]:
-    words = ["network", "run", "line.toml", "--allow-files=in", "--allow-files=out", "--config=health.toml"]
+    words = ["network", "run", "line.toml", "--config=health.toml"]
     (folder / "health.toml").write_text(f'node.health_listen = "127.0.0.1:{port}"')
     with subprocess.Popen([*MESHFOLD, *words], cwd=folder) as process:
         try:

@@ -59,7 +59,7 @@ format = "meshfold-network/1"
 name = "line"
 routes.raw = { address = "site/line/raw", schema = "float" }
 """
-CONNECTOR = 'use = "doser", config = { url = "nats://plc", subject = "a" }'
+CONNECTOR = 'use = "doser", connection = "plc", config.subject = "a"'
 USES = {
     "actor": 'actors.a.use = "dosing.times"',
     "variable": 'actors.a.use = "${family}.times"',
@@ -170,7 +170,8 @@ def test_a_rollout_imports_only_the_packages_that_the_settings_name(site: Path, 
     rollout = Bundle(site, {})
     settings = site / "meshfold.toml"
     # The name of a family allows nothing.
-    settings.write_text('[allow]\nconnect = ["plc:*"]\nwrite = ["plc:*"]\npackages = ["dosing"]')
+    plc = 'connections.plc = { use = "doser", url = "nats://plc", write = true }'
+    settings.write_text(f'{plc}\nallow.packages = ["dosing"]')
     machine = environment_of(settings, None, {}, ["family=dosing"])
 
     denial = Plan(file, data, machine, bundle=rollout).errors[0]

@@ -18,6 +18,7 @@ from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_core.errors import WiringError
 from meshfold_core.ports.connectors import Sink, Source
+from meshfold_mesh.member.config.connections import parse_connections
 from meshfold_mesh.node import Node
 from meshfold_testing.connectors import SimulatedSink, SimulatedSource
 
@@ -43,10 +44,12 @@ class GatewayApp:
         such as a class, that returns a new `Source`
     :param sinks: the same for sinks
     :param actors: your own actor classes, by the names that the file has in `use`
-    :param allow: the allow list of the machine. With None, the sources and sinks may name any address, file
-        or secret, and the actors may have no side effects
+    :param connections: the tables `[connections.NAME]` of the machine
+    :param allow: its allow list. By default, the actors may have no side effects. Without either of these two
+        arguments, the sources and sinks may name any connection and any folder
     :param packages: the installed packages whose templates and connectors a file of the rules may use, like
         `packages` in the table `[allow]`
+    :raises ConfigError: if a connection has no `use`
     """
 
     def __init__(
@@ -57,6 +60,7 @@ class GatewayApp:
         sources: Mapping[str, Callable[[], Source]] | None = None,
         sinks: Mapping[str, Callable[[], Sink]] | None = None,
         actors: Mapping[str, object] | None = None,
+        connections: Mapping[str, Mapping[str, object]] | None = None,
         allow: Effects | None = None,
         packages: Sequence[str] = (),
     ) -> None:
@@ -71,10 +75,11 @@ class GatewayApp:
         self._environment = GatewayEnvironment(
             allow or Effects(),
             actors or {},
-            enforces=allow is not None,
+            enforces=allow is not None or connections is not None,
             variables=variables or {},
             replace_connector=self._replace,
             packages=packages,
+            connections=parse_connections(connections or {}, Path.cwd(), "connections"),
         )
 
     def source(self, name: str) -> SimulatedSource:

@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import AsyncGenerator, Iterable, Sequence
-from typing import Any, Final
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from typing import Any, ClassVar, Final
 
 from meshfold_actors.effects import split_address
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
@@ -63,6 +63,9 @@ class HttpApi:
         is out of range
     :raises WiringError: if the address, a route or the duration is invalid
     """
+
+    connection_settings = ("listen", "tls", "insecure")
+    example_connection: ClassVar[Mapping[str, object]] = {"listen": "127.0.0.1:0"}
 
     def __init__(
         self,

@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
+from meshfold_connectors.gateway.converted_connections import FILE, FOLDER, convert_revision, load_converted
+from meshfold_connectors.gateway.document import GatewayDocument
 from meshfold_connectors.gateway.installation import Installation
 from meshfold_connectors.gateway.lifecycle import GatewayLifecycle, needs_new_node, version_in
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
@@ -49,6 +51,7 @@ from meshfold_mesh.protocol.gateways import (
     GatewayState,
 )
 from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.rules.gateways import variables_of
 
 __all__ = ("AssignedGateway",)
 
@@ -94,6 +97,8 @@ class AssignedGateway(GatewayLifecycle):
     def __init__(self, environment: GatewayEnvironment, folder: Path) -> None:
         super().__init__(environment)
         self._folder = folder
+        #: those of the settings, without the converted ones
+        self._own_connections = environment.connections
         self.plan = self._empty = Plan(Path("gateway.toml"), _EMPTY, environment)
         #: the last revision that has run, the last one that is saved, and the last one that was received
         self._accepted: _Revision | None = None
@@ -118,6 +123,8 @@ class AssignedGateway(GatewayLifecycle):
     async def _prepare(self, node: Node) -> None:
         self._environment = dataclasses.replace(self._environment, node=member_of(node.name))
         self._saved = SavedVersion(node.admin.folder, None)
+        self._node_folder = node.admin.folder
+        await asyncio.to_thread(self._load_converted)
         node.admin.revisions.check = partial(self._check, node)
         if self._newest is None and (version := await asyncio.to_thread(version_in, self._saved)):
             assert version.assigned is not None
@@ -129,8 +136,28 @@ class AssignedGateway(GatewayLifecycle):
         if (running := self._revision_of(self.plan)) is not None:
             running.capabilities = node.admin.revisions.capabilities
 
+    def _load_converted(self) -> None:
+        converted = load_converted(self._node_folder)
+        names = [name for name in converted if name not in self._own_connections]
+        connections = {**converted, **self._own_connections}
+        self._environment = dataclasses.replace(self._environment, connections=connections, converted=names)
+
+    def _converted_document(self, content: GatewayFiles) -> GatewayDocument | None:
+        """Convert the saved revision, or a later one that has changed only other parts of the rules."""
+        saved = self._on_disk and self._on_disk.files
+        node = self._environment.node
+        if not saved or (content.files, variables_of(content, node)) != (
+            saved.files,
+            variables_of(saved, node),
+        ):
+            return None
+        document = convert_revision(saved, self._environment, self._folder, self._saved, self._node_folder)
+        self._load_converted()
+        return document
+
     async def _plan_of(self, revision: _Revision) -> Plan:
-        arguments = revision.files, self._environment, self._folder, self._saved
+        document = await asyncio.to_thread(self._converted_document, revision.files)
+        arguments = revision.files, self._environment, self._folder, self._saved, document
         plan = await asyncio.to_thread(plan_of, *arguments)
         if plan.errors:
             raise plan.errors[0]
@@ -143,7 +170,11 @@ class AssignedGateway(GatewayLifecycle):
         return (self._accepted and self._accepted.plan) or self.plan
 
     async def _check(self, node: Node, content: GatewayFiles) -> GatewayCheck:
-        return await check_revision(node, content, self._environment, self._folder, self._last_plan)
+        try:
+            document = await asyncio.to_thread(self._converted_document, content)
+        except MeshfoldError as error:
+            return GatewayCheck(errors=[str(error)[:REASON_CHARS_MAX]])
+        return await check_revision(node, content, self._environment, self._folder, self._last_plan, document)
 
     def _earlier_than(self, plan: Plan) -> Plan | None:
         return None if plan is self._empty else self._empty
@@ -261,6 +292,14 @@ class AssignedGateway(GatewayLifecycle):
 
     def _report(self, node: Node) -> None:
         problems = node.bridge.graph.problems
+        if converted := self._environment.converted:
+            problems.report(
+                "connections",
+                f"the connections {', '.join(converted)} were converted from the allow list of 0.4",
+                fix=f"review {self._node_folder / FOLDER / FILE}, and move its tables into the settings. Then"
+                " delete that file and their entries in [allow], and restart the node",
+                severity="warning",
+            )
         newest = self._newest
         now_s = asyncio.get_running_loop().time()
         self.refusal = newest.error if newest else None

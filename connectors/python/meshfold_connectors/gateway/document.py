@@ -43,6 +43,8 @@ class SourceEntry(_Entry, frozen=True, kw_only=True):
 
     use: str
     into: str
+    #: the name of a connection in the settings of the machine
+    connection: str | None = None
     config: dict[str, Any] = {}
     failover: bool = False
     linger: str | float | None = None
@@ -60,6 +62,7 @@ class SinkEntry(_Entry, frozen=True, kw_only=True):
 
     use: str
     of: str
+    connection: str | None = None
     config: dict[str, Any] = {}
     #: the number of retries, or the arguments of `Retry`
     retry: int | dict[str, Any] | None = None
@@ -91,7 +94,7 @@ class GatewayDocument(msgspec.Struct, frozen=True):
     retry: int | dict[str, Any] | None
     since: str | None
     failover: bool
-    #: the arguments of `HttpApi`
+    #: the arguments of `HttpApi`, and optionally `connection`
     api: dict[str, Any] | None
 
 

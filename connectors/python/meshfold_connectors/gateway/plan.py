@@ -23,9 +23,16 @@ from meshfold_actors.network import Network
 from meshfold_actors.packages.loading import only_packages
 from meshfold_actors.spec import ActorSpec, ConnectionSpec, NetworkSpec
 from meshfold_connectors.connector_classes import Kind, extra_of, find_class, load_class
-from meshfold_connectors.endpoint import Reach
+from meshfold_connectors.gateway.connections import (
+    API,
+    example_connection,
+    find_connection,
+    for_class,
+    require_no_connection_setting,
+)
 from meshfold_connectors.gateway.connector_factory import ConnectorFactory
-from meshfold_connectors.gateway.document import SinkEntry, SourceEntry, read_document
+from meshfold_connectors.gateway.document import GatewayDocument, SinkEntry, SourceEntry, read_document
+from meshfold_connectors.gateway.guarded_effects import GuardedEffects
 from meshfold_connectors.gateway.loops import LoopCheck
 from meshfold_connectors.gateway.referenced_files import Bundle, ReferencedFiles
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
@@ -41,6 +48,7 @@ from meshfold_mesh.base.fleet_results import require_choice_of_results
 from meshfold_mesh.connectors.followed_schema import SchemalessRoute
 from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
+from meshfold_mesh.member.config.connections import Connection
 from meshfold_mesh.member.consumer_names import default_name
 
 if TYPE_CHECKING:
@@ -52,15 +60,19 @@ __all__ = ("GatewayEnvironment", "Plan", "PlannedConnector")
 
 @dataclass(frozen=True, slots=True)
 class GatewayEnvironment:
-    """The permissions, actors and packs that the operator provides to a gateway file.
+    """The connections, permissions, actors and packs that the operator provides to a gateway file.
 
-    :param enforces: with False, required permissions are only listed, as for `meshfold network check`
+    :param effects: what actors may use, and the folders for the connectors of a file of the rules
+    :param enforces: with False, connectors may use any folder and name any connection, as for
+        `meshfold network check`
     :param node: what `{self}` stands for. It is empty if the file is only checked
     :param variables: what each `${NAME}` stands for
     :param replace_connector: for tests. It gets the kind, the name and the validated connector of each source
         and sink, and returns the connector to run in its place. The HTTP API is then not served
     :param packages: the installed packages whose templates and connectors a file of the rules may use
     :param has_mesh: with False, it is an error if the file needs other nodes
+    :param earlier_write: the list `write` of 0.4, to convert the revision that it has saved
+    :param converted: the names of the connections that come from that conversion
     """
 
     effects: Effects
@@ -72,6 +84,9 @@ class GatewayEnvironment:
     replace_connector: Callable[[Kind, str, Any], Any] | None = None
     packages: Sequence[str] = ()
     has_mesh: bool = True
+    connections: Mapping[str, Connection] = field(default_factory=dict[str, Connection])
+    earlier_write: Sequence[str] = ()
+    converted: Sequence[str] = ()
 
 
 class PlannedConnector(NamedTuple):
@@ -92,6 +107,7 @@ class Plan:
         its setpoints need no permission
     :param copies: for a saved version, the copy to read in place of each file that it names
     :param bundle: for a file that comes with the rules, the files that came with it
+    :param document: replaces the content of `data`, for a revision that was converted
     :raises WiringError: if the content is not that of a network file, or a variable is not defined
     """
 
@@ -104,19 +120,30 @@ class Plan:
         with_sinks: bool = True,
         copies: Mapping[Path, Path] | None = None,
         bundle: Bundle | None = None,
+        document: GatewayDocument | None = None,
     ) -> None:
         self.file = file
         self.data = data
         self._environment = environment
         self._with_sinks = with_sinks
-        document = self.document = read_document(data, file, environment.node, environment.variables)
+        connections = environment.connections if bundle else {}
+        # The actors of the converted revision continue with what they had.
+        converted = [
+            own for name, own in connections.items() if name in environment.converted and not document
+        ]
+        self._effects = GuardedEffects.of(environment.effects, connections.values(), converted)
+        self._is_of_rules = bundle is not None
+        document = self.document = document or read_document(
+            data, file, environment.node, environment.variables
+        )
         #: A file that the machine's own user starts may use every installed package.
         self._allowed_packages: Callable[[], contextlib.AbstractContextManager[None]] = (
             contextlib.nullcontext if bundle is None else lambda: only_packages(environment.packages)
         )
         self.bundled = bundle and bundle.copies
         self.errors: list[MeshfoldError] = []
-        self.needs: dict[Reach, None] = {}
+        #: `use` and `write` of each connection that it names
+        self.needed_connections: dict[str, tuple[str, bool]] = {}
         #: the files that its connectors have read, and those that its actors have read so far
         self.connector_files = ReferencedFiles(copies or {}, bundle)
         self.actor_files = ReferencedFiles(copies or {}, bundle)
@@ -132,8 +159,7 @@ class Plan:
         self.links: list[ConnectionSpec] = []
         self._arguments = ConnectorFactory(
             bundle.folder if bundle else file.absolute().parent,
-            environment.effects,
-            self._require,
+            self._check_path if bundle and environment.enforces else None,
             self.connector_files,
         )
         for name, entry in document.routes.items():
@@ -196,21 +222,44 @@ class Plan:
                     item="--node",
                 )
 
-    def _require(self, need: Reach) -> None:
-        self.needs[need] = None
-        if not self._environment.enforces:
-            return
+    def _check_path(self, path: Path) -> None:
         try:
-            self._environment.effects.check(*need)
+            self._effects.check("files", str(path))
         except EffectDenied as error:
-            if error.fields["effect"] != need.effect:
+            if "Effects(" not in error.fix:
                 # Allowing more would not help.
                 raise
-            fix = (
-                f"allow it with --allow-{need.effect}, or with `{need.effect}` in the table [allow] of"
-                " the settings"
-            )
+            fix = "add it to `files` in the table [allow] of the settings, and restart the node"
             raise EffectDenied(error.what, fix=fix, **error.fields) from None
+
+    def _make(
+        self,
+        kind: Kind,
+        connector_class: Any,
+        use: str,
+        name: str | None,
+        config: Mapping[str, Any],
+        *,
+        writes: bool,
+    ) -> Any:
+        """Return a connector with the connection `name`. A file of the machine's own user needs none."""
+        if name is not None or self._is_of_rules:
+            require_no_connection_setting(connector_class, use, config, name)
+        if name is None:
+            return self._arguments.make(connector_class, config)
+        environment = self._environment
+        needed_use, needs_write = self.needed_connections.get(name, (use, False))
+        if needed_use != use:
+            what = f"the connection {name:.100} is named for both {needed_use} and {use}"
+            raise WiringError(what, fix="use a connection for each", item="connection")
+        self.needed_connections[name] = use, writes or needs_write
+        if environment.enforces or name in environment.connections:
+            connection = find_connection(environment.connections, name, use, writes=writes)
+        else:
+            connection = example_connection(connector_class, name, use)
+        return self._arguments.make(
+            connector_class, config, for_class(connection, name, connector_class, kind)
+        )
 
     def _add_route(self, name: str, route: Route[Any]) -> None:
         if "." in name or name in self.document.network.exposed:
@@ -253,14 +302,14 @@ class Plan:
         kind: Kind = "source" if isinstance(entry, SourceEntry) else "sink"
         route = self._route(entry.into if isinstance(entry, SourceEntry) else entry.of)
         writes = isinstance(entry, SinkEntry) or (self._with_sinks and bool(entry.setpoints))
-        connector = self._arguments.make(
-            find_class(kind, entry.use), entry.config, reads=kind == "source", writes=writes
+        connector = self._make(
+            kind, find_class(kind, entry.use), entry.use, entry.connection, entry.config, writes=writes
         )
         digests = {path: self.connector_files.digests[path] for path in self._arguments.files}
         options = {
             option: given
             for option, given in structs.asdict(entry).items()
-            if given is not None and option not in ("use", "config", "into", "of", "allow_loop")
+            if given is not None and option not in ("use", "connection", "config", "into", "of", "allow_loop")
         }
         options |= {limit: None for limit in ("ahead_max", "behind_max") if options.get(limit) is False}
         if address := options.get("setpoints"):
@@ -292,7 +341,9 @@ class Plan:
     def _add_api(self, settings: dict[str, Any]) -> None:
         self.public = convert(settings.get("public", []), list[str], "public")
         public = [self._route(name).text for name in self.public]
-        api = self._arguments.make(load_class("HttpApi"), settings | {"public": public})
+        config = settings | {"public": public}
+        name = convert(config.pop("connection"), str, "connection") if "connection" in config else None
+        api = self._make("source", load_class("HttpApi"), API, name, config, writes=False)
         self.api = api if self._environment.replace_connector is None else None
 
     def _require_free(self, binding: WriteBinding[Any, Any], address: str) -> None:
@@ -396,7 +447,7 @@ class Plan:
         :param errors: collects the errors. With None, the first error is raised
         """
         environment = self._environment
-        effects = self.actor_files.recording(environment.effects)
+        effects = self.actor_files.recording(self._effects)
         net = Network(graph, self.network.name, effects=effects)
         loader = Loader(
             lambda name: Network(Graph(), name, effects=effects),
@@ -476,7 +527,10 @@ class Plan:
             *self.document.sinks.values(),
         ]
         extras = {extra for entry in entries if (extra := extra_of(entry.use))}
-        if any(entry.use == "kafka" and "schema_registry" in entry.config for entry in entries):
+        connections = self._environment.connections
+        settings = [entry.config for entry in entries if entry.use == "kafka"]
+        named = [connections[name].settings for name in self.needed_connections if name in connections]
+        if any("schema_registry" in own for own in (*settings, *named)):
             extras.add("avro")
         if any(actor.use in ("http_request", "http_listen") for actor in self.network.actors.values()):
             extras.add("web")

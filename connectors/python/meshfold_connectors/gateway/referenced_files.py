@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_actors.effects import Effects
 from meshfold_connectors.allowed_path import AllowedPath
+from meshfold_connectors.gateway.guarded_effects import GuardedEffects
 from meshfold_core.errors import WiringError
 
 __all__ = ("Bundle", "ReferencedFiles", "digest_of")
@@ -66,7 +67,7 @@ class ReferencedFiles:
         return AllowedPath(copy, check_folder=_reject_folder) if copy else None
 
     def record(self, named: AllowedPath) -> AllowedPath:
-        """Record a file that the operator has allowed. Return the one to read."""
+        """Record a file that may be read. Return the one to read."""
         path = named.path
         source = AllowedPath(self._copies[path]) if path in self._copies else named
         if path not in self.digests:
@@ -79,10 +80,10 @@ class ReferencedFiles:
         """Return whether any of the files has changed since it was recorded."""
         return any(digest_of(path) != digest for path, digest in self.digests.items())
 
-    def recording(self, effects: Effects) -> Effects:
+    def recording(self, effects: GuardedEffects) -> Effects:
         """Return the same permissions, with a `read_config` that records its files here."""
         allowed: dict[str, Any] = {
-            own.name: getattr(effects, own.name) for own in dataclasses.fields(Effects)
+            own.name: getattr(effects, own.name) for own in dataclasses.fields(GuardedEffects)
         }
         return _RecordingEffects(**allowed, named=self)
 
@@ -92,11 +93,8 @@ def _reject_folder(path: Path) -> None:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _RecordingEffects(Effects):
+class _RecordingEffects(GuardedEffects):
     named: ReferencedFiles
-
-    def __post_init__(self) -> None:
-        """Skip resolving the allowed folders again, so that a new symbolic link cannot widen access."""
 
     def read_config(self, path: str | os.PathLike[str]) -> bytes:
         if (bundled := self.named.bundled(path)) is not None:

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from meshfold_connectors.gateway.document import GatewayDocument
 from meshfold_connectors.gateway.lifecycle import check_local_schemas, needs_new_node
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.referenced_files import Bundle
@@ -63,12 +64,17 @@ def require_space(content: GatewayFiles, saved: SavedVersion) -> None:
 
 
 def plan_of(
-    content: GatewayFiles, environment: GatewayEnvironment, folder: Path, saved: SavedVersion
+    content: GatewayFiles,
+    environment: GatewayEnvironment,
+    folder: Path,
+    saved: SavedVersion,
+    document: GatewayDocument | None,
 ) -> Plan:
     """Return the plan, which may have errors.
 
     :param folder: where relative paths start
     :param saved: where the files that came with it are written
+    :param document: as for `Plan`
     :raises WiringError: in the same cases as `Plan`, and for any unexpected error
     :raises EffectDenied: if an actor needs what the machine does not allow
     :raises StoreUnavailable: if those files cannot be written
@@ -78,7 +84,7 @@ def plan_of(
     own = dataclasses.replace(environment, variables=variables_of(content, environment.node))
     bundle = Bundle(folder, {str(path): copy for path, copy in copies.items()})
     try:
-        plan = Plan(Path(name), text.encode(), own, bundle=bundle)
+        plan = Plan(Path(name), text.encode(), own, bundle=bundle, document=document)
         if not plan.errors:
             with Graph() as graph:
                 for info in plan.declare(graph)[0].actors():
@@ -107,15 +113,20 @@ def check_name(before: Plan, after: Plan) -> None:
 
 
 async def check_revision(
-    node: Node, content: GatewayFiles, environment: GatewayEnvironment, folder: Path, before: Plan
+    node: Node,
+    content: GatewayFiles,
+    environment: GatewayEnvironment,
+    folder: Path,
+    before: Plan,
+    document: GatewayDocument | None,
 ) -> GatewayCheck:
     """Return what the node would do with a revision. It starts nothing, and reads no secret."""
 
     def prepare() -> Plan:
         if not referenced_by(content):
-            return plan_of(content, environment, folder, SavedVersion(node.admin.folder, None))
+            return plan_of(content, environment, folder, SavedVersion(node.admin.folder, None), document)
         with tempfile.TemporaryDirectory(prefix="gateway-check-", dir=node.admin.folder) as temporary:
-            return plan_of(content, environment, folder, SavedVersion(Path(temporary), None))
+            return plan_of(content, environment, folder, SavedVersion(Path(temporary), None), document)
 
     try:
         plan = await asyncio.to_thread(prepare)

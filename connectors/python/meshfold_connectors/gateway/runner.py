@@ -110,7 +110,7 @@ class Gateway(GatewayLifecycle):
         self._saved = saved
 
     def _plan_of(self, version: Version | None) -> Plan | None:
-        """Return the plan of a saved version, or None if it has an error, such as a withdrawn permission."""
+        """Return the plan of a saved version, or None if it has an error, such as a withdrawn connection."""
         if version is None:
             return None
         try:

@@ -27,7 +27,7 @@ from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.logs import printable
 from meshfold_mesh.base.files import resolves_outside
-from meshfold_mesh.member.config.settings import load_allow_settings
+from meshfold_mesh.member.config.settings import load_allow_settings, load_connections
 from meshfold_mesh.node import Node
 from meshfold_mesh.rules.verbs import SELF
 from meshfold_ops.cli.network_files import actors_of, findings_of
@@ -55,7 +55,7 @@ def environment_of(
     *,
     enforces: bool = True,
 ) -> GatewayEnvironment:
-    """Return the effects, actors and packs that the operator's settings make available to a gateway file.
+    """Return what the operator's settings make available to a gateway file.
 
     :param variables: the values of `--var`
     :raises ConfigError: if the settings or options are invalid
@@ -68,6 +68,8 @@ def environment_of(
         enforces,
         variables=dict(map(_variable, variables or ())),
         packages=settings.packages,
+        connections=load_connections(config),
+        earlier_write=settings.write,
     )
 
 
@@ -151,7 +153,7 @@ def review_gateway(
 ) -> dict[str, Any]:
     """Return the result of `review` for a gateway, with an additional `needs` entry.
 
-    That entry lists the effects to allow, the extras to install, and the rules that the node requires.
+    That entry lists the connections that it names, the extras to install, and the rules of its node.
     """
     plan = Plan(file, read_file(file), environment_of(config, modules, {}, variables, enforces=False))
     with Graph() as graph:
@@ -162,9 +164,9 @@ def review_gateway(
     used |= {entry.of for entry in plan.document.sinks.values()}
     used.update(plan.routes if plan.api else ())
     findings["warnings"] += [f"nothing uses the route {name}" for name in plan.routes if name not in used]
-    allow: dict[str, list[str]] = {}
-    for effect, target in plan.needs:
-        allow.setdefault(effect, []).append(target)
+    connections = {
+        name: {"use": use, "write": write} for name, (use, write) in plan.needed_connections.items()
+    }
     review = {
         "network": plan.network.name,
         "actors": len(plan.network.actors),
@@ -172,7 +174,7 @@ def review_gateway(
         "sinks": len(plan.document.sinks),
         "errors": [str(error) for error in plan.errors],
         **findings,
-        "needs": {"allow": allow, "extras": plan.extras, "rules": plan.rules},
+        "needs": {"connections": connections, "extras": plan.extras, "rules": plan.rules},
     }
     named: dict[str, Any] = json.loads(json.dumps(review).replace(ANY_NODE, SELF))
     return named

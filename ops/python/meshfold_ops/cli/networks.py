@@ -26,18 +26,7 @@ For = Annotated[str | None, typer.Option("--for", help="stop after this time, su
 Variables = Annotated[
     list[str] | None, typer.Option(metavar="NAME=VALUE", help="value of a variable of a gateway file")
 ]
-AllowFiles = Annotated[
-    list[str] | None, typer.Option(help="directory that templates and connectors may read and write")
-]
-AllowConnect = Annotated[list[str] | None, typer.Option(help="host:port from which sources may read")]
-AllowDevices = Annotated[list[str] | None, typer.Option(help="device or bus that may be opened for reading")]
-AllowWrite = Annotated[
-    list[str] | None, typer.Option(help="host:port or device to which sinks and setpoints may write")
-]
-AllowSecrets = Annotated[
-    list[str] | None,
-    typer.Option(help="secret and a server that may receive it, as PATH@host:port or '$NAME@host:port'"),
-]
+AllowFiles = Annotated[list[str] | None, typer.Option(help="directory that templates may read and write")]
 
 
 @app.command()
@@ -64,12 +53,16 @@ def run(
         list[str] | None, typer.Option(help="host:port to which templates may send HTTP requests")
     ] = None,
     allow_listen: Annotated[
-        list[str] | None, typer.Option(help="host:port on which the network may listen")
+        list[str] | None, typer.Option(help="host:port on which templates may listen")
     ] = None,
-    allow_connect: AllowConnect = None,
-    allow_devices: AllowDevices = None,
-    allow_write: AllowWrite = None,
-    allow_secrets: AllowSecrets = None,
+    allow_connect: Annotated[
+        list[str] | None, typer.Option(help="host:port from which cameras may read")
+    ] = None,
+    allow_devices: Annotated[list[str] | None, typer.Option(help="device that templates may read")] = None,
+    allow_secrets: Annotated[
+        list[str] | None,
+        typer.Option(help="secret of a template and its server, as PATH@host:port or '$NAME@host:port'"),
+    ] = None,
     allow_programs: Annotated[list[str] | None, typer.Option(help="program that may be started")] = None,
     for_: For = None,
     once: Annotated[bool, typer.Option("--once", help="stop when the initial events are processed")] = False,
@@ -94,8 +87,7 @@ def run(
 
     for_s = None if for_ is None else parse_duration(for_, "--for")
     allowed = {"files": allow_files, "http": allow_http, "listen": allow_listen, "connect": allow_connect}
-    allowed |= {"devices": allow_devices, "write": allow_write}
-    allowed |= {"programs": allow_programs, "secrets": allow_secrets}
+    allowed |= {"devices": allow_devices, "programs": allow_programs, "secrets": allow_secrets}
     where = RunTarget(call, node, folder, config, allowed)
     has_other_options = once or watch or store is not None
     if may_be_gateway(file) if where.has_state(file) and not has_other_options else is_gateway(file):
@@ -118,13 +110,12 @@ def check(
     The command finds unknown names, type errors, cycles, orphans and unbounded state, and exits with 1 if
     there are errors.
 
-    For a gateway, it also lists the effects to allow, the extras to install, and the rules that its node
-    needs. It does not read any secrets.
+    For a gateway, it also lists the connections that it names, the extras to install, and the rules that its
+    node needs. It does not read any secrets.
 
     Example: meshfold network check desk.toml
     """
     import json
-    import shlex
 
     from meshfold_connectors.gateway.document import is_gateway
     from meshfold_ops.cli.network_files import review
@@ -138,8 +129,9 @@ def check(
     lines = [f"{kind}: {text}" for kind in ("error", "warning") for text in reviewed[f"{kind}s"]]
     lines += [f"needs --allow-{effect}" for effect in reviewed["effects"]]
     if needs := reviewed.get("needs"):
-        for effect, targets in needs["allow"].items():
-            lines += [f"needs --allow-{effect} {shlex.quote(target)}" for target in targets]
+        for name, own in needs["connections"].items():
+            write = ", write = true" if own["write"] else ""
+            lines.append(f'needs the connection {name} with use = "{own["use"]}"{write}')
         lines += [f"needs the extra meshfold[{extra}]" for extra in needs["extras"]]
         lines += [f"needs the rule {key} = {json.dumps(texts)}" for key, texts in needs["rules"].items()]
     counts = [f"{reviewed[kind]} {kind}" for kind in ("sources", "actors", "sinks") if kind in reviewed]
@@ -155,10 +147,6 @@ def probe(
     actors: Actors = None,
     timeout: Annotated[str, typer.Option(help="how long to wait for each source")] = "10s",
     allow_files: AllowFiles = None,
-    allow_connect: AllowConnect = None,
-    allow_devices: AllowDevices = None,
-    allow_write: AllowWrite = None,
-    allow_secrets: AllowSecrets = None,
     var: Variables = None,
     node: Annotated[str, typer.Option(help="the name that {self} stands for")] = "",
     config: Config = None,
@@ -169,7 +157,7 @@ def probe(
     This needs no mesh, and does not disturb the sessions of a running gateway. Exits with 1 if a source
     returns nothing or the quality of a reading is not good.
 
-    Example: meshfold network probe gateway.toml --allow-connect press.local:502
+    Example: meshfold network probe gateway.toml
     """
     import asyncio
     import dataclasses
@@ -179,13 +167,7 @@ def probe(
     from meshfold_connectors.gateway import probe as probing
     from meshfold_ops.cli.gateways import checked_plan, environment_of, probe_lines
 
-    allowed = {
-        "files": allow_files,
-        "connect": allow_connect,
-        "devices": allow_devices,
-        "write": allow_write,
-        "secrets": allow_secrets,
-    }
+    allowed = {"files": allow_files}
     environment = dataclasses.replace(environment_of(config, actors, allowed, var), node=node)
     plan = checked_plan(file, environment, with_sinks=False)
     probed = asyncio.run(probing.probe(plan, parse_duration(timeout, "--timeout")))

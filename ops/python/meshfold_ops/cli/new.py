@@ -55,8 +55,8 @@ def new_gateway(
         "pytest                                    # needs no running mesh",
         "meshfold network check gateway.toml       # lists the extras that it needs",
         "python -m meshfold.ops.demo.modbus_press  # in another terminal",
-        "meshfold network probe gateway.toml --config meshfold.toml",
-        "meshfold network run gateway.toml --config meshfold.toml --node gateway  # while `meshfold up` runs",
+        "meshfold network probe gateway.toml",
+        "meshfold network run gateway.toml --node gateway  # while `meshfold up` runs",
         "# then open http://127.0.0.1:8090",
     ]
     _create("gateway", folder, steps, as_json)

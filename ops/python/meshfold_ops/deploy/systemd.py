@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.member.config.settings import load_allow_settings, load_settings
+from meshfold_mesh.member.config.settings import GATEWAY_SUFFIXES, load_allow_settings, load_settings
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.init_mesh import NATS_PORT, NewMesh
 from meshfold_mesh.transport.broker import BrokerAccounts, find_server
@@ -150,7 +150,7 @@ def node_unit(
         " ".join(
             (
                 f"ReadWritePaths={_quoted(folder)}",
-                *(_quoted(f"-{path}") for path in _allowed_folders(options)),
+                *(_quoted(f"-{path}") for path in _writable_folders(options)),
             )
         ),
         f"Environment={_quoted(f'MESHFOLD_CONTEXTS={folder}/contexts')} PYTHONUNBUFFERED=1",
@@ -169,13 +169,21 @@ def node_unit(
     return Unit(name, user, text, files)
 
 
-def _allowed_folders(options: Sequence[str]) -> list[str]:
-    """Return the folders that the settings of a node let its gateway file write.
+def _writable_folders(options: Sequence[str]) -> list[str]:
+    """Return the folders that the settings of a node allow, and those of the sinks of its gateway file.
 
-    Raises `ConfigError` if they are invalid.
+    Raises `ConfigError` if the settings are invalid, and `WiringError` if the gateway file is.
     """
+    from meshfold_actors.files.syntax import read_file
+    from meshfold_connectors.gateway.document import read_document
+
     config = _settings_file(options)
-    return [] if config is None else load_allow_settings(config, {}).files
+    folders = [] if config is None else load_allow_settings(config, {}).files
+    app = _option(options, "--app") or (config and load_settings(config, environ={}).app)
+    if app and app.endswith(GATEWAY_SUFFIXES) and (file := Path(app).absolute()).is_file():
+        named = (sink.config.get("folder") for sink in read_document(read_file(file), file).sinks.values())
+        folders += [str(file.parent / folder) for folder in named if isinstance(folder, str)]
+    return folders
 
 
 def _option(options: Sequence[str], name: str) -> str | None:

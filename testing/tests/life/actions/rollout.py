@@ -9,7 +9,6 @@ from random import Random
 from typing import Final, NoReturn
 
 import meshfold as mf
-from meshfold.actors import Effects
 from meshfold.connectors import Reading
 from meshfold.testing import GatewayApp, SimulatedSink, SimulatedSource
 from meshfold_core.concurrency.tasks import all_of, first_of
@@ -27,7 +26,7 @@ START_NS: Final = 1_893_456_000 * SECOND_NS
 MISTAKES: Final = (
     ('use = "window"', 'use = "windwo"'),
     ("${factor}", "${fcator}"),
-    ("mqtt://{self}", "mqtt://elsewhere"),
+    ('connection = "plc"', 'connection = "elsewhere"'),
     ('count = "int"', 'count = "float", note = "str"'),
     ("{self}/line/rows", "office/line/rows"),
     ('name = "line"', 'name = "other"'),
@@ -47,8 +46,8 @@ connections = [
 routes.raw = {{ address = "{{self}}/line/raw", schema = "int"{storage} }}
 routes.rows.address = "{{self}}/line/rows"
 routes.rows.schema = {{ count = "int", sum = "float"{', max = "float?"' * formula.has_max} }}
-sources.plc = {{ use = "mqtt", into = "raw", config = {{ url = "mqtt://{{self}}", topics = ["plc"] }} }}
-sinks.erp = {{ use = "nats", of = "rows", config = {{ url = "nats://{{self}}", subject = "rows" }} }}
+sources.plc = {{ use = "mqtt", into = "raw", connection = "plc", config.topics = ["plc"] }}
+sinks.erp = {{ use = "nats", of = "rows", connection = "erp", config.subject = "rows" }}
 actors.scale = {{ use = "compute", config.expression = "value * ${{factor}}" }}
 
 [actors.{actor}]
@@ -74,7 +73,10 @@ class _Site:
         self.app = GatewayApp(
             sources={"plc": lambda: self._plc.connector(replays=True)},
             sinks={"erp": self._erp.connector},
-            allow=Effects(connect=[f"{name}:*"], write=[f"{name}:*"]),
+            connections={
+                "plc": {"use": "mqtt", "url": f"mqtt://{name}"},
+                "erp": {"use": "nats", "url": f"nats://{name}", "write": True},
+            },
         )
 
     async def measure(self, dice: Random) -> NoReturn:

@@ -31,6 +31,7 @@ from meshfold_core.logs import get_logger
 from meshfold_mesh.base.files import read_named_text
 from meshfold_mesh.base.folders import is_trusted
 from meshfold_mesh.base.shutdown import SHUTDOWN_TIMEOUT_S
+from meshfold_mesh.member.config.connections import Connection, parse_connections
 
 __all__ = (
     "FILE_NAME",
@@ -41,8 +42,10 @@ __all__ = (
     "Settings",
     "json_schema",
     "load_allow_settings",
+    "load_connections",
     "load_pack_settings",
     "load_settings",
+    "read_connections",
 )
 
 FILE_NAME: Final = "meshfold.toml"
@@ -132,30 +135,30 @@ class PackSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class AllowSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """The table `[allow]`: what a network file may use outside the mesh."""
+    """The table `[allow]`: what a network file may use outside the mesh, apart from connections."""
 
-    #: the `host:port` addresses that connectors and templates may read from, send HTTP requests to, or
-    #: listen on
+    #: the `host:port` addresses that templates may read from, send HTTP requests to, or listen on
     connect: list[str] = msgspec.field(default_factory=list)
     http: list[str] = msgspec.field(default_factory=list)
     listen: list[str] = msgspec.field(default_factory=list)
-    #: serial ports and buses, such as `/dev/ttyUSB0` or `socketcan:can0`
+    #: devices that templates may read, such as `/dev/video0`
     devices: list[str] = msgspec.field(default_factory=list)
-    #: the addresses and devices that sinks and setpoints may write to
+    #: a list of 0.4. It is only read to convert the revision that 0.4 has saved
     write: list[str] = msgspec.field(default_factory=list)
-    #: folders that may be read and written
+    #: folders that templates, and the connectors of a gateway file of the rules, may read and write
     files: list[str] = msgspec.field(default_factory=list)
     #: programs that templates may start
     programs: list[str] = msgspec.field(default_factory=list)
-    #: `PATH@host:port` for a file or folder that `$file` may read for that server, and `$NAME@host:port` for
-    #: a variable that `$env` may read
+    #: for templates: `PATH@host:port` for a file or folder that `$file` may read for that server, and
+    #: `$NAME@host:port` for a variable that `$env` may read
     secrets: list[str] = msgspec.field(default_factory=list)
     #: installed Python packages whose templates and connectors a gateway file of the rules may use
     packages: list[str] = msgspec.field(default_factory=list)
 
     def effects(self) -> dict[str, list[str]]:
         """Return the lists that are arguments of `Effects`."""
-        return {name: own for name, own in msgspec.structs.asdict(self).items() if name != "packages"}
+        lists = msgspec.structs.asdict(self)
+        return {name: own for name, own in lists.items() if name not in ("packages", "write")}
 
 
 class Settings(msgspec.Struct, forbid_unknown_fields=True):
@@ -164,6 +167,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True):
     node: NodeSettings = msgspec.field(default_factory=NodeSettings)
     packs: PackSettings = msgspec.field(default_factory=PackSettings)
     allow: AllowSettings = msgspec.field(default_factory=AllowSettings)
+    #: by name: `use`, `write`, and the connection settings of that connector
+    connections: dict[str, dict[str, Any]] = {}
 
 
 #: Maps each variable to its setting. Variables with secrets are not settings; they are read where they are
@@ -211,6 +216,7 @@ _OTHER: Final = frozenset(
         "MESHFOLD_JOIN_TOKEN",
         "MESHFOLD_INVITE_NATS",
         "MESHFOLD_CONFIG",
+        "MESHFOLD_CONNECTIONS",
         "MESHFOLD_PASSPHRASE_FILE",
         "MESHFOLD_PACKS_DIR",
         "MESHFOLD_PACKS_TRUST",
@@ -285,6 +291,28 @@ def load_allow_settings(path: Path | None, options: Mapping[str, Any]) -> AllowS
         variable = os.environ.get(f"MESHFOLD_ALLOW_{name.upper()}", "")
         getattr(allowed, name).extend((*filter(None, variable.split(",")), *(options.get(name) or ())))
     return allowed
+
+
+def load_connections(path: Path | None) -> dict[str, Connection]:
+    """Load the connections. The file is found, and errors are raised, as in `load_settings`.
+
+    `MESHFOLD_CONNECTIONS` has further ones as a JSON object, which replace those with the same names.
+    """
+    chosen = path or _default_file(os.environ)
+    connections = {} if chosen is None else read_connections(chosen)
+    variable = "MESHFOLD_CONNECTIONS"
+    try:
+        tables = msgspec.json.decode(os.environ.get(variable) or "{}", type=dict[str, dict[str, Any]])
+    except msgspec.DecodeError as error:
+        fix = 'write a JSON object such as {"press": {"use": "modbus", "url": "tcp://10.0.0.5"}}'
+        raise ConfigError(f"{variable} is not valid: {error}", fix=fix, item=variable) from None
+    folder = Path.cwd() if chosen is None else chosen.absolute().parent
+    return connections | parse_connections(tables, folder, variable)
+
+
+def read_connections(file: Path) -> dict[str, Connection]:
+    """Return the connections of one settings file. Raises `ConfigError` if it is invalid."""
+    return parse_connections(_convert(_read(file), file).connections, file.absolute().parent, str(file))
 
 
 def _default_file(environ: Mapping[str, str]) -> Path | None:
