@@ -37,6 +37,7 @@ EXEMPT = {
         "core.history.table core.history.text_files": "exports for other tools",
         "actors.templates.* core.flow.mailbox": "values of users",
         "actors.files.* actors.reflow.* core.manifest.*": "documented files of users",
+        "mesh.member.config.settings": "a documented environment variable",
         "mesh.consumers.partitions.keys mesh.voter.grants.rule_handlers": "the input of a hash",
         "mesh.protocol.gateways": "the input of a hash",
         "connectors.gateway.variables": "values of users",
