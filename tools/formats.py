@@ -38,7 +38,12 @@ _OWN_LAYOUTS: Final = {
 }
 #: A mesh is stopped for the upgrade from this level, so no node has to understand its calls and heartbeats.
 STOPPED_LEVEL: Final = 3
-STOPPED_RECORDS: Final = ("record call.", "record message.heartbeat", "record message.member_list")
+STOPPED_RECORDS: Final = (
+    "record call.",
+    "record site_call.voters.",
+    "record message.heartbeat",
+    "record message.member_list",
+)
 #: Records of that level that no later release reads.
 OBSOLETE_RECORDS: Final = ("record control.signer",)
 _LAYOUT: Final = re.compile(r'"([<>](?:(?:\d*|\{[^}"]*\})[xcbBhHiIlLqQdfs?])+)"')

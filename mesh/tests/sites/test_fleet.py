@@ -357,7 +357,7 @@ async def test_a_token_gives_no_fingerprint_or_pinned_name_of_another_mesh_and_e
     with pytest.raises(CommandFailed, match="has not signed"):
         await thief.command(f"link join --token-file {tmp_path / 'forged'}")
 
-    own_card = link_handlers._card
+    own_card = link_handlers.card_of
 
     def borrowed_card(issuer: Issuer, link: str) -> Card:
         return own_card(issuer, link)._replace(
@@ -367,7 +367,7 @@ async def test_a_token_gives_no_fingerprint_or_pinned_name_of_another_mesh_and_e
         )
 
     with monkeypatch.context() as patch:
-        patch.setattr(link_handlers, "_card", borrowed_card)
+        patch.setattr(link_handlers, "card_of", borrowed_card)
         await is_refused(thief, leaked, "south", "has not signed")
     await is_refused(thief, leaked, "oslo", "another site has the name")
 

@@ -6,6 +6,7 @@ import shutil
 import time
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -120,7 +121,7 @@ async def rotate(mesh: SimulatedMesh, voter: str, recovery: Path, since: str) ->
     return dict(result.json)
 
 
-async def values(node: mf.Node, route: mf.Route[object]) -> list[object]:
+async def values(node: mf.Node, route: mf.Route[Any]) -> list[object]:
     history = await node.history(route)
     assert not history.gaps
     return [event.value for event in history]

@@ -113,18 +113,18 @@ class Trust:
     roots: bytes = b""
 
     @classmethod
-    def of_signer(cls, certificate: IssuerCertificate, grant_root: bytes, roots: bytes) -> Trust:
-        """Return the mesh that has certified an issuer. The caller must compare its `fingerprint`.
+    def of_signer(cls, credentials: bytes, grant_root: bytes) -> tuple[Trust, IssuerCertificate]:
+        """Check `Issuer.credentials`. The caller must compare the `fingerprint` of the mesh.
 
-        :param roots: its `RootChain`, if its root keys were replaced
-        :raises FrameRejected: if a signature is invalid, or the chain ends with other keys
+        :raises FrameRejected: if they are malformed or invalid, or the chain ends with other keys
         """
-        chain = RootChain(roots)
+        certificate = IssuerCertificate.parse(credentials[:CERTIFICATE_BYTES])
+        chain = RootChain(credentials[CERTIFICATE_BYTES:])
         chain.verify(certificate.cluster)
         if chain and chain.last != (certificate.root_pub, grant_root):
             raise FrameRejected("root", "the issuer belongs to another authority")
         certificate.verify(cluster=certificate.cluster, root_pub=certificate.root_pub)
-        return cls(certificate.cluster, certificate.root_pub, grant_root, roots=roots)
+        return cls(certificate.cluster, certificate.root_pub, grant_root, roots=bytes(chain)), certificate
 
     @property
     def chain(self) -> RootChain:
@@ -225,6 +225,11 @@ class Issuer(Signer):
             (self.certificate.raw,),
             bytes(self.roots),
         )
+
+    @property
+    def credentials(self) -> bytes:
+        """What another mesh needs to recognise it: its certificate, and after a rotation the root chain."""
+        return self.certificate.raw + self.roots.if_rotated
 
     @classmethod
     def generate(

@@ -38,10 +38,10 @@ class FormerProducer(NamedTuple):
 
 
 class _Statement(msgspec.Struct, array_like=True):
+    #: `Issuer.credentials`
     certificate: bytes
     grant_root: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
     former: Annotated[list[FormerProducer], msgspec.Meta(max_length=FORMER_MAX)]
-    roots: bytes = b""
 
 
 _STATEMENT: Final = Codec("link.revocations", _Statement)
@@ -58,9 +58,7 @@ class Revocations(NamedTuple):
     @staticmethod
     def write(issuer: Issuer, former: Sequence[FormerProducer]) -> bytes:
         """Sign a statement as a voter."""
-        body = _STATEMENT.encode(
-            _Statement(issuer.certificate.raw, issuer.trust.grant_root, list(former), issuer.roots.if_rotated)
-        )
+        body = _STATEMENT.encode(_Statement(issuer.credentials, issuer.trust.grant_root, list(former)))
         return body + issuer.sign(DOMAIN, body)
 
     @classmethod
@@ -71,10 +69,10 @@ class Revocations(NamedTuple):
         """
         body = raw[:-SIGNATURE_BYTES]
         signed_data = _STATEMENT.decode_untrusted(body, "format")
-        issuer = IssuerCertificate.parse(signed_data.certificate)
+        mesh, issuer = Trust.of_signer(signed_data.certificate, signed_data.grant_root)
         verify(issuer.identity_pub, DOMAIN, body, raw[-SIGNATURE_BYTES:])
         return cls(
-            Trust.of_signer(issuer, signed_data.grant_root, signed_data.roots),
+            mesh,
             issuer,
             signed_data.former,
         )

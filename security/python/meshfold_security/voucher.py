@@ -38,6 +38,7 @@ _Bytes32 = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
 class _Statement(msgspec.Struct, array_like=True):
+    #: `Issuer.credentials`
     certificate: bytes
     grant_root: _Bytes32
     route: str
@@ -48,7 +49,6 @@ class _Statement(msgspec.Struct, array_like=True):
     description: bytes
     groups: dict[bytes, bool]
     membership: bytes
-    roots: bytes = b""
 
 
 _STATEMENT: Final = Codec("link.voucher", _Statement)
@@ -120,7 +120,7 @@ class Voucher:
         meta, payload = (
             commitment(key_class, address.tokens, vector, key) for key_class, key in keys.items()
         )
-        signer = issuer.certificate.raw, issuer.trust.grant_root
+        signer = issuer.credentials, issuer.trust.grant_root
         body = _STATEMENT.encode(
             _Statement(
                 *signer,
@@ -132,7 +132,6 @@ class Voucher:
                 description,
                 dict(groups or {}),
                 membership,
-                issuer.roots.if_rotated,
             )
         )
         return body + issuer.sign(DOMAIN, body) + _box(keys, voters_pub, mirror)
@@ -153,10 +152,10 @@ class Voucher:
             raise FrameRejected("format", "not a voucher") from None
         if address.placeholders:
             raise FrameRejected("format", "a voucher for a route with placeholders")
-        issuer = IssuerCertificate.parse(signed_data.certificate)
+        mesh, issuer = Trust.of_signer(signed_data.certificate, signed_data.grant_root)
         verify(issuer.identity_pub, DOMAIN, body, raw[len(body) : -BOX_BYTES])
         return cls(
-            Trust.of_signer(issuer, signed_data.grant_root, signed_data.roots),
+            mesh,
             issuer,
             address,
             Identity.parse(signed_data.producer),

@@ -159,8 +159,6 @@ class LinkedSite(Record, frozen=True, kw_only=True, omit_defaults=True):
     removed_at: int = 0
     #: when that was, in ms by the clock of the leader
     removed_ms: int = 0
-    #: after this mesh has replaced its root keys: the enrol key for its end, once that site has confirmed it
-    next_key_id: int = 0
 
 
 class PlannedLink(Record, frozen=True):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +25,7 @@ from meshfold_mesh.member.enrolment.grant_files import save_grants
 from meshfold_mesh.member.enrolment.member_folder import MEMBER_FILE, MemberFile, MemberFolder
 from meshfold_mesh.member.enrolment.restart_state import RestartState
 from meshfold_mesh.member.enrolment.server_ca import SERVER_CA_FILE, with_saved_ca
-from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE
+from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import Login, NatsTransport, TlsFiles
 from meshfold_mesh.transport.connect import connect_within
@@ -256,7 +257,8 @@ def _accept(
     raw, signature = signed
     document = JOIN_DOCUMENT.decode_untrusted(raw)
     member = document.member
-    trust = member.trust()
+    roots = VoterState.decode(document.voter_state).roots if document.voter_state else b""
+    trust = replace(member.trust().with_roots(roots), certificates=member.certificates)
     now_ms = int(time.time() * 1000)
     # Check the clock before anything that depends on it. The response is authentic, because it was created
     # with the token's secret.

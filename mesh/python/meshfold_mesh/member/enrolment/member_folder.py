@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -58,17 +58,15 @@ class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     certificates: tuple[bytes, ...]
     voters: tuple[bytes, ...]
     predecessors: Predecessors | None = None
-    #: the `RootChain` when it joined. The file `voter-list` has the newest
-    roots: bytes = b""
 
     @classmethod
     def of(cls, mesh: str, url: str, site: str, trust: Trust, voters: tuple[bytes, ...]) -> MemberFile:
         """Return the file for a new member of the mesh that `trust` describes."""
-        return cls(mesh=mesh, url=url, site=site, voters=voters, **asdict(trust))
+        return cls(mesh, trust.cluster, url, site, *trust.first_roots, trust.certificates, voters)
 
     def trust(self) -> Trust:
-        """The roots that the node pins."""
-        return Trust(self.cluster, self.identity_root, self.grant_root, self.certificates, self.roots)
+        """The first roots of the mesh. Later ones are in the file `voter-list`."""
+        return Trust(self.cluster, self.identity_root, self.grant_root, self.certificates)
 
 
 MEMBER_FILE: Final = Codec("node.member", MemberFile, "json")

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_security.issuer import CERTIFICATES_MAX
 from meshfold_security.root_chain import CHAIN_BYTES_MAX
 from meshfold_security.voter_list import VOTERS_MAX
@@ -17,6 +17,13 @@ __all__ = ("PROPOSALS_MAX", "VOTER_LIST_FILE", "VoterState", "ever_changed", "sa
 VOTER_LIST_FILE: Final = "voter-list"
 #: The maximum proposals that are remembered. Beyond that, the oldest is dropped.
 PROPOSALS_MAX: Final = 8
+
+
+class _VoterStateV3(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    current: bytes = b""
+    proposals: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PROPOSALS_MAX)] = ()
+    certificates: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=CERTIFICATES_MAX)] = ()
+    confirmations: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=VOTERS_MAX)] = ()
 
 
 class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -44,7 +51,7 @@ class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         return _STATE.decode_untrusted(raw)
 
 
-_STATE: Final = Codec("node.voter_state", VoterState)
+_STATE: Final = Codec("node.voter_state", VoterState, since=4, earlier=[EarlierShape(3, _VoterStateV3)])
 
 
 def saved_files(state_dir: Path) -> list[Path]:

@@ -294,17 +294,17 @@ class SiteHandlers:
             return SiteKeys(roots, b"")
         voters = SiteVoters.write(keys.issuer(keys.current_id), VoterList.parse(values[VOTERS_KEY].value))
         site = self._registry.site(query.site)
-        if site is None or not site.next_key_id:
+        if site is None or (key_id := self._registry.next_key_id(site)) is None:
             return SiteKeys(roots, voters)
-        issuer = keys.issuer(site.next_key_id)
+        issuer = keys.issuer(key_id)
         card = card_of(issuer, site.link)
         return SiteKeys(roots, voters, (card, endorse(issuer, card)))
 
     async def use_next_key(self, sender: Identity, request: UseNextKey) -> Empty:
         """Handle `link_next_key`."""
         site = self._registry.site(request.site)
-        if site is not None and site.next_key_id:
-            await self._registry.put_site(structs.replace(site, key_id=site.next_key_id, next_key_id=0), site)
+        if site is not None and (key_id := self._registry.next_key_id(site)) is not None:
+            await self._registry.put_site(structs.replace(site, key_id=key_id), site)
         return NOTHING
 
     async def voters_changed(self, sender: Identity, query: ReportSiteKeys) -> Empty:

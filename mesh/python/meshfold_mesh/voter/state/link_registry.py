@@ -14,12 +14,11 @@ from itertools import takewhile
 from typing import Final, TypeVar
 
 import msgspec
-from msgspec import structs
 
 from meshfold_consensus.key_value_store import KeyValueStore
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import VersionConflict
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_mesh.protocol.links import LinkedSite
 from meshfold_security import IssuerCertificate, Trust
 from meshfold_security.root_chain import RootChain
@@ -31,6 +30,8 @@ T = TypeVar("T")
 PREFIX: Final = "link/"
 SITES: Final = f"{PREFIX}site/"
 TOKENS: Final = f"{PREFIX}token/"
+#: By site, after the root keys were replaced: the enrol key that this end had then, and its successor.
+_NEXT_KEYS: Final = f"{PREFIX}next-key/"
 #: By a hash of producer and route: key epochs, each with the time in ns after which no voucher for an earlier
 #: epoch may be used.
 Revoked = dict[str, list[tuple[tuple[int, ...], int]]]
@@ -55,6 +56,15 @@ class IssuedToken(msgspec.Struct, frozen=True):
 
 
 _TOKEN: Final = Codec("control.link_token", IssuedToken)
+
+
+class _RemoteVotersV3(msgspec.Struct, frozen=True, array_like=True):
+    number: int
+    issued_ms: int
+    issuers: tuple[bytes, ...]
+    voucher_pub: bytes
+    since_ns: int
+    must_rotate: bool
 
 
 class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
@@ -82,13 +92,15 @@ class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
         return issuer.identity_pub not in self.issuers and issuer.not_before_ms <= self.issued_ms
 
 
-_VOTERS: Final = Codec("control.remote_voters", list[RemoteVoters])
+_VOTERS: Final = Codec(
+    "control.remote_voters", list[RemoteVoters], since=4, earlier=[EarlierShape(3, list[_RemoteVotersV3])]
+)
 
 
 def sites_with_next_key(state: KeyValueStore, key_id: int) -> dict[str, bytes]:
     """Return the log values that move the ends of all links to another enrol key."""
-    sites = {key: _SITE.decode(saved.value) for key, saved in state.snapshot(SITES).items()}
-    return {key: _SITE.encode(structs.replace(site, next_key_id=key_id)) for key, site in sites.items()}
+    sites = (_SITE.decode(saved.value) for saved in state.snapshot(SITES).values())
+    return {_NEXT_KEYS + site.name: b"%d %d" % (site.key_id, key_id) for site in sites if not site.removed_at}
 
 
 class LinkRegistry:
@@ -157,6 +169,12 @@ class LinkRegistry:
         lists = reversed(self.voters(mesh.fingerprint))
         excluding = takewhile(lambda voters: voters.excludes(issuer, mesh.chain.rotations), lists)
         return min((voters.since_ns for voters in excluding), default=None)
+
+    def next_key_id(self, site: LinkedSite) -> int | None:
+        """Return the enrol key to which the end of a link has yet to change."""
+        saved = self._log.state.values.get(_NEXT_KEYS + site.name)
+        before, after = (None, None) if saved is None else map(int, saved.value.split())
+        return after if before == site.key_id else None
 
     def roots(self, fingerprint: str) -> bytes:
         """Return the known `RootChain` of another mesh."""

@@ -83,6 +83,7 @@ RECORD_KINDS: Final = {
     "link/token/": RecordKind(Payer.ADMINISTRATOR, "one for each token of a link"),
     "link/voters/": RecordKind(Payer.PARENT, "one for each site"),
     "link/roots/": RecordKind(Payer.PARENT, "one for each site"),
+    "link/next-key/": RecordKind(Payer.PARENT, "one for each site"),
     "link/revoked/": RecordKind(Payer.PARENT, "one for each site"),
     "rules": RecordKind(Payer.ADMINISTRATOR, "one record"),
     "rules-planned": RecordKind(Payer.ADMINISTRATOR, "one record"),
