@@ -40,8 +40,8 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
-from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.policy.shreddable_changes import check_shreddable
+from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.store.stream_changes import StreamChanges
 from meshfold_security import GrantStore, Identity
