@@ -13,16 +13,22 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.node_parts import control_of, parts_of
 from mesh.tests.support.stolen_logins import connects, stolen_logins
-from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock
+from meshfold_mesh.member.enrolment.grant_files import save_grants
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.tokens import TOKEN_LIST
+from meshfold_mesh.rules.verbs import ADMIN
 from meshfold_mesh.voter.links.link_handlers import card_of
+from meshfold_mesh.voter.links.site_handlers import SiteHandlers
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_security import Capability, Identity, Issuer, KeyStore, NodeKeys, voters_hash
 from meshfold_security.issuer import EVERYTHING
+from meshfold_security.revocations import FormerProducer
 from meshfold_security.root_chain import RecoveryKey, RootChain
 from meshfold_security.voter_list import Voter, VoterList
 from meshfold_testing.programs import BrokerProgram
@@ -260,3 +266,114 @@ async def test_a_stopped_node_follows_two_rotations_and_the_mesh_grows_again(
     await mesh.advance(20)
     assert await values(engine, ORDERS.at_site(mesh.name)) == ["sail"]
     assert (await mesh.status()).problems == []
+
+
+def forge(issuer: Issuer, folder: Path, name: str) -> None:
+    """Give the member in a folder a name, and the grant of an administrator."""
+    old = Identity.parse((folder / "identity").read_bytes())
+    until_ms = now_ms() + 10**10
+    new = issuer.issue_identity(
+        node_pub=old.node_pub,
+        wrap_pub=old.wrap_pub,
+        channel_pub=old.channel_pub,
+        login_pub=old.login_pub,
+        name=name,
+        roles=("node",),
+        not_before_ms=now_ms(),
+        not_after_ms=until_ms,
+    )
+    (folder / "identity").write_bytes(new.raw)
+    MemberFolder.open(folder).context().save(link=False)
+    save_grants(folder, [issuer.issue_grant(new.node_pub, [ADMIN], not_after_ms=until_ms)])
+
+
+@pytest.mark.mesh(rules=RULES)
+async def test_a_thief_cannot_hide_behind_a_name_or_a_grant_that_it_signs(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    await mesh.start("insider", "renamed", "office")
+    recovery = await set_recovery_key(mesh)
+    await mesh.advance(100)
+    issuer = AuthorityFolder.open(mesh.folder("hub") / "authority").issuer
+    members = control_of(running(mesh, "hub")).members
+    for name, forged in (("insider", "insider"), ("renamed", "printer")):
+        await mesh.stop(name)
+        forge(issuer, mesh.folder(name), forged)
+    await mesh.start("insider")
+    with pytest.raises(ConfigError, match="is named renamed"):
+        await members.record(Identity.parse((mesh.folder("renamed") / "identity").read_bytes()))
+    keys = NodeKeys.generate()
+    ghost = issuer.issue_identity(
+        node_pub=keys.node_pub,
+        wrap_pub=keys.wrap_pub,
+        channel_pub=keys.channel_pub,
+        login_pub=keys.login_pub,
+        name="office~0badc0de",
+        roles=("node",),
+        not_before_ms=0,
+        not_after_ms=now_ms() + 10**10,
+    )
+    await members.record(ghost)
+    assert "grant of insider" in (await mesh.command("voter created --since 1m")).out
+    await mesh.stop("insider")
+
+    assert (await rotate(mesh, "hub", recovery, "1m"))["unapproved"] == ["office~0badc0de"]
+    control = control_of(running(mesh, "hub"))
+    assert control.dormancy.is_dormant(ghost)
+    insider = await mesh.start("insider")
+    with pytest.raises(GrantDenied):
+        await insider.admin.query(TOKEN_LIST, NOTHING)
+
+
+@pytest.mark.mesh(rules=RULES)
+async def test_all_whose_keys_were_in_the_backup_of_any_voter_are_retired(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    mesh._add_node("office", mesh.folder("hub"))
+    await mesh.start("office", "meter-1", "hub-2", "hub-3")
+    for command in ("add hub-2", "add hub-3", "rm hub-3"):
+        await mesh.command(f"voter {command} --key-file {mesh.root_key}")
+        await mesh.advance(10)
+    recovery = await set_recovery_key(mesh)
+    await mesh.advance(60)
+    for name in ("office", "hub", "hub-3"):
+        await mesh.stop(name)
+    plan = await rotate(mesh, "hub-2", recovery, "10s")
+    assert [name for name in plan["retired"] if "operator" not in name] == ["hub", "hub-2", "hub-3", "office"]
+
+
+@pytest.mark.mesh(rules=RULES)
+async def test_what_a_thief_has_sent_to_a_device_or_a_site_ends_with_the_rotation(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    ship = await mesh.add_site("ship")
+    await mesh.link(ship, routes=["office/>"])
+    office = await mesh.start("office")
+    await ship.start("engine")
+    recovery = await set_recovery_key(mesh)
+    await office.publish(ORDERS, "before", until="broker")
+    await mesh.advance(60)
+
+    def for_ever(route: str, tag: bytes, epochs: tuple[int, ...]) -> FormerProducer:
+        return FormerProducer(route, tag, (2**31,))
+
+    def ordinary_login(authority: AuthorityFolder, member: Identity) -> str:
+        return (mesh.folder("office") / "login.jwt").read_text()
+
+    with monkeypatch.context() as stolen:
+        stolen.setattr(SiteHandlers, "_still_owns", lambda *_: False)
+        stolen.setattr("meshfold_mesh.voter.links.site_handlers.FormerProducer", for_ever)
+        stolen.setattr("meshfold_mesh.voter.state.credential_renewal.narrow_login", ordinary_login)
+        await mesh.restart("link-1")
+        office = await mesh.restart("office")
+        await mesh.advance(30)
+    await mesh.stop("link-1")
+    await rotate(mesh, "hub", recovery, "45s")
+    await mesh.start("link-1")
+    await mesh.advance(60)
+    await office.publish(ORDERS, "after", until="broker", timeout=120)
+    await mesh.advance(30)
+    assert await values(await ship.restart("engine"), ORDERS.at_site(mesh.name)) == ["before", "after"]

@@ -247,7 +247,11 @@ class Credentials:
     async def _ask_keys(self, ask_s: float, *, login: bool = True) -> MemberKeys:
         grants = [grant.raw for grant in self._me.grants.values()]
         request = FetchKeys(
-            grants, nonce=os.urandom(16), login=login, routes=self._trust.wildcard_routes.name_next()
+            grants,
+            nonce=os.urandom(16),
+            login=login,
+            routes=self._trust.wildcard_routes.name_next(),
+            is_backed_up=self._me.context.authority_dir is not None or self._trust.is_voter,
         )
         try:
             answer = await self._voter_client.ask(KEYS, request, ask_s, self._prove)
@@ -384,7 +388,7 @@ class Credentials:
     def _apply_identities(self, answer: MemberKeys) -> list[Callable[[], None]]:
         """Use renewed identities of this node and of the voters. Return the functions that save them.
 
-        :raises FrameRejected: if one does not verify, or has another key
+        :raises FrameRejected: if one does not verify, or has another key or name
         """
         me = self._me
         trust = self._trust
@@ -393,7 +397,7 @@ class Credentials:
         raw = answer.identity
         if raw and raw != me.identity.raw:
             identity = trust.directory.admit(raw)
-            if identity.node_pub != me.identity.node_pub:
+            if (identity.node_pub, identity.name) != (me.identity.node_pub, me.identity.name):
                 raise FrameRejected("member", "another node's identity")
             save.append(partial(store.save_identity, identity))
             me.identity = identity

@@ -61,6 +61,8 @@ class FetchKeys(ChangeRequest, frozen=True):
     possession: ProofOfPossession | None = None
     #: addresses that the sender uses under a pattern with `*`
     routes: Annotated[list[RouteName], msgspec.Meta(max_length=NAMED_ROUTES_MAX)] = []
+    #: whether the sender's keys are in the folder of a voter
+    is_backed_up: bool = False
 
     def signed_part(self) -> bytes:
         """The bytes that the proof of possession signs."""

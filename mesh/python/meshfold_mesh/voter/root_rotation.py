@@ -35,11 +35,11 @@ from meshfold_mesh.voter.grants.broker_key_rotation import ROTATION_KEY, write_c
 from meshfold_mesh.voter.grants.former_issuers import COPIES
 from meshfold_mesh.voter.raft.transport import raft_id
 from meshfold_mesh.voter.rebuild import StoppedVoter, next_policy, rewrite, stopped_voter
-from meshfold_mesh.voter.state.authorship import CreationId, created_ms
+from meshfold_mesh.voter.state.authorship import CreationId, logged_authorship
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
 from meshfold_mesh.voter.state.link_registry import TOKENS, sites_with_next_key
+from meshfold_mesh.voter.state.member_registry import BACKED_UP, RETIRED, UNAPPROVED
 from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
-from meshfold_mesh.voter.state.member_registry import RETIRED, UNAPPROVED
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE
 from meshfold_security import Authority, Identity, Issuer, KeyStore, KeyTree
 from meshfold_security.root_chain import RecoveryKey, RootChain
@@ -112,7 +112,7 @@ def rotate_root(
             voters = local_voters(authority, fresh, [name], now_ms)
             new = Context(context.mesh, context.cluster, context.url, fresh, authority.path, voters, 0)
             new = replace(new, created_ns=time.time_ns(), site=context.site)
-            _write_voter(context, old, new, root, authority.issuer, plan, now_ms)
+            _write_voter(context, old, new, root, authority.issuer, plan, since_ms=since_ms, now_ms=now_ms)
             for path in context.state_dir.glob("nats-*"):
                 shutil.copy(path, fresh)
             write_configurations(fresh, authority.accounts)
@@ -159,16 +159,16 @@ def _plan(context: Context, old: StoppedVoter, since_ms: int, retire: Collection
             f"no member named {min(unknown)!r}", fix="`meshfold node ls` lists them", item="--retire"
         )
     exposed = {*retire, *(member.name for member in (*local, *old.known.replicas.values()))}
+    exposed |= {
+        member.name for member in members.values() if BACKED_UP + member.tag.hex() in old.state.values
+    }
     plan = RotationPlan([], [])
     for member in sorted(members.values(), key=lambda member: member.name):
-        if member_of(member.name) in exposed or is_operator(member.name):
+        joined_ms = logged_authorship(old.state, CreationId("member", member.tag.hex())).created_ms
+        if exposed & {member.name, member_of(member.name)} or is_operator(member.name):
             plan.retired.append(member)
-        elif member_of(member.name) == member.name and (
-            (created_ms(old.state, CreationId("member", member.tag.hex())) or member.not_before_ms)
-            >= since_ms
-            # Such a node often runs from the folder of a voter, and gets the keys of the links.
-            or member.name.startswith(LINK_PREFIX)
-        ):
+        # A link node gets the keys of the links.
+        elif (joined_ms or member.not_before_ms) >= since_ms or member.name.startswith(LINK_PREFIX):
             plan.unapproved.append(member)
     return plan
 
@@ -180,6 +180,8 @@ def _write_voter(
     root: Authority,
     issuer: Issuer,
     plan: RotationPlan,
+    *,
+    since_ms: int,
     now_ms: int,
 ) -> None:
     """Write the keys, the control log and the voter list of the new voter."""
@@ -196,8 +198,9 @@ def _write_voter(
     }
     record = next_policy(old.policies, own, tree, retired | issuers, now_ms)
     key_id = tree.store.generate_enrol_key()
+    revoked = frozenset(retired).union(*(policy.revoked for policy in old.policies))
     changes: dict[str, bytes | None] = {
-        **_copied_grants(old.state, issuer, frozenset(retired).union(*(own.revoked for own in old.policies))),
+        **_copied_grants(old.state, issuer, revoked, since_ms),
         **sites_with_next_key(old.state, key_id),
         **dict.fromkeys(old.state.snapshot(TOKENS)),
         **{UNAPPROVED + member.tag.hex(): b"" for member in plan.unapproved},
@@ -210,13 +213,20 @@ def _write_voter(
     write_private(new.state_dir / VOTER_LIST_FILE, state.encode())
 
 
-def _copied_grants(state: KeyValueStore, issuer: Issuer, revoked: frozenset[bytes]) -> dict[str, bytes]:
-    """Return the log values with which a new issuer takes over the grants of the others."""
+def _copied_grants(
+    state: KeyValueStore, issuer: Issuer, revoked: frozenset[bytes], since_ms: int
+) -> dict[str, bytes]:
+    """Return the log values with which a new issuer takes over the grants of the others.
+
+    A grant without an author since `since_ms` ends, because the thief may have signed it.
+    """
     values: dict[str, bytes] = {}
     for saved in state.snapshot(GRANTS).values():
         grant = logged_grant(saved.value)
         name = grant.hash.hex()
-        if len(grant.links) != 2 or is_revoked(grant, revoked):
+        record = logged_authorship(state, CreationId.of_grant(grant))
+        is_suspect = record.author is None and record.created_ms is not None and record.created_ms >= since_ms
+        if len(grant.links) != 2 or is_revoked(grant, revoked) or is_suspect:
             continue
         copy = issuer.copy_of(grant)
         values |= {COPIES + name: copy.raw, GRANTS + copy.hash.hex(): copy.raw}

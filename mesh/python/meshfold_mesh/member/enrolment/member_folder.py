@@ -191,7 +191,8 @@ class MemberFolder:
             then
         """
         narrow = self.path / "narrow.jwt"
-        if not narrow.exists() or narrow.read_text() != narrow_jwt:
+        # It never expires. A stolen voter could replace it with one that ends with the root key.
+        if not narrow.exists():
             write_private(narrow, narrow_jwt.encode())
         last_jwt = (self.path / "login.jwt").read_text()
         if login_jwt == last_jwt:

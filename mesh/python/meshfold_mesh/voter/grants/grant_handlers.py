@@ -173,6 +173,8 @@ class GrantHandlers:
         # Before anything is awaited, so that a grant which is issued meanwhile is announced.
         self._unnotified.pop(sender.tag, None)
         await self._members.record(sender)
+        if request.is_backed_up:
+            await self._members.mark_backed_up(sender)
         await self._dormancy.mark_seen(sender)
         await self.copy_to_replica(sender)
         self._store.named_routes[sender.tag] = [parse_address(route).text for route in request.routes]
@@ -293,6 +295,8 @@ class GrantHandlers:
             # For example, a voter's first grant. Without its renewal policy, it would not be reissued
             # after it expires.
             await self._log.put(RENEWABLE + grant.hash.hex(), renewal_policy.encode())
+        elif is_new and len(grant.links) == 2:
+            await self._authorship.record_unknown(CreationId.of_grant(grant))
         await self._record_grant(grant)
         if self._rules.revision.closed and closed_counterpart(member_of(holder.name), grant.capabilities):
             # It may have been issued while the mesh was being closed.

@@ -187,7 +187,7 @@ class SiteHandlers:
         except FrameRejected as error:
             return VoucherKeys(refused=error.reason)
         revoked = self._registry.revoked(mirror.variant).get(
-            _key(voucher.address.text, voucher.producer.tag), ()
+            _key(voucher.address.text, voucher.producer.tag, voucher.mesh), ()
         )
         times_ns = [at_ns for epochs, at_ns in revoked if voucher.vector < epochs]
         revoked_ns = min(filter(None, (*times_ns, removed_ns)), default=None)
@@ -270,12 +270,13 @@ class SiteHandlers:
         revoked = dict(before)
         at_ns = (self._clock.now_ms() + BROKER_AHEAD_MS) * 10**6
         for route, tag, epochs in said.former:
-            known = revoked.get(_key(route, tag), [])
+            key = _key(route, tag, said.mesh)
+            known = revoked.get(key, [])
             if not known:
                 because = f"{tag.hex()} of {route!r} there"
                 self._audit.record(f"@{site.name}", "revoke", site.name, True, because)
             if not known or known[-1][0] < epochs:
-                revoked[_key(route, tag)] = [*known[:1], (epochs, at_ns)]
+                revoked[key] = [*known[:1], (epochs, at_ns)]
         if revoked != before:
             await self._registry.put_revoked(site.name, dict(list(revoked.items())[-REVOKED_MAX:]))
         return NOTHING
@@ -362,6 +363,10 @@ class SiteHandlers:
             await self._registry.put_site(structs.replace(site, card=card, voters_pub=voters_pub), site)
 
 
-def _key(route: str, producer: bytes) -> str:
-    """Return a short name for a producer of a route."""
-    return hashlib.sha256(producer + route.encode()).hexdigest()[:24]
+def _key(route: str, producer: bytes, mesh: Trust) -> str:
+    """Return a short name for a producer of a route.
+
+    It differs for each root key, so that a thief's revocation does not outlast a rotation.
+    """
+    name = hashlib.sha256(producer + route.encode()).hexdigest()[:24]
+    return f"{name}/{mesh.chain.rotations}" if mesh.chain.rotations else name

@@ -34,7 +34,7 @@ __all__ = (
     "Authorship",
     "AuthorshipLog",
     "CreationId",
-    "created_ms",
+    "logged_authorship",
 )
 
 AUTHORSHIP: Final = "authorship/"
@@ -84,7 +84,8 @@ class Author(msgspec.Struct, frozen=True, array_like=True):
 class Authorship(msgspec.Struct, frozen=True, array_like=True):
     """The record of one creation."""
 
-    #: None for a member whose identity was signed without a join token, or with one of an unknown author
+    #: None for a member or a grant that was signed outside the leading voter, or for a member with a join
+    #: token of an unknown author
     author: Author | None
     created_ms: int | None
 
@@ -92,10 +93,10 @@ class Authorship(msgspec.Struct, frozen=True, array_like=True):
 _AUTHORSHIP: Final = Codec("control.authorship", Authorship, since=4)
 
 
-def created_ms(state: KeyValueStore, creation: CreationId) -> int | None:
-    """Return the Unix time of a creation, or None if it is not recorded."""
+def logged_authorship(state: KeyValueStore, creation: CreationId) -> Authorship:
+    """Return the record of a creation. Both fields are None if there is none."""
     saved = state.values.get(AUTHORSHIP + creation.text)
-    return None if saved is None else _AUTHORSHIP.decode(saved.value).created_ms
+    return Authorship(None, None) if saved is None else _AUTHORSHIP.decode(saved.value)
 
 
 class AuthorshipLog:
@@ -170,6 +171,12 @@ class AuthorshipLog:
             author = None if token is None else self.author_of(token)
             await self.write({creation: Authorship(author, self._clock.now_ms())})
             yield
+
+    async def record_unknown(self, creation: CreationId) -> None:
+        """Record the time of a creation that no administrator has requested, unless it has a record."""
+        async with self.creating:
+            if creation not in self.records:
+                await self.write({creation: Authorship(None, self._clock.now_ms())})
 
     async def write(self, records: dict[CreationId, Authorship]) -> None:
         """Add or replace records."""

@@ -105,7 +105,7 @@ class DormancyTracker:
         return limit_ms is not None and offline_ms > limit_ms + self._step_ms(member) + LATE_MS
 
     def _unapproved_key(self, member: Identity) -> str:
-        return UNAPPROVED + self._members.member_for(member).tag.hex()
+        return UNAPPROVED + member.tag.hex()
 
     def require_awake(self, member: Identity) -> None:
         """Check that the member is not dormant.
@@ -143,11 +143,14 @@ class DormancyTracker:
         """
         offline_ms = self._clock.now_ms() - self._seen_ms(member)
         if abs(offline_ms) >= self._step_ms(member):
-            await self.approve(member)
+            await self._restart_timer(member)
+
+    async def _restart_timer(self, member: Identity) -> None:
+        await self._log.put(SEEN + self._members.member_for(member).tag.hex(), b"%d" % self._clock.now_ms())
 
     async def approve(self, member: Identity) -> None:
-        """Restart a member's dormancy timer. Raises the control log's errors."""
-        await self._log.put(SEEN + self._members.member_for(member).tag.hex(), b"%d" % self._clock.now_ms())
+        """Restart a member's dormancy timer, and let it have keys. Raises the control log's errors."""
+        await self._restart_timer(member)
         if (key := self._unapproved_key(member)) in self._log.state.values:
             await self._log.delete(key)
 

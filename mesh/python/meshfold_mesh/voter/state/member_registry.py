@@ -21,6 +21,7 @@ from meshfold_mesh.voter.state.parsing import parse_all
 from meshfold_security import Identity, tag_of
 
 __all__ = (
+    "BACKED_UP",
     "EXPECTED",
     "GATEWAYS",
     "LEVELS",
@@ -53,6 +54,8 @@ EXPECTED: Final = "expected/"
 NOTHING_UNSENT: Final = "nothing-unsent/"
 #: The same for the mark that it has to be approved, because the root keys were replaced.
 UNAPPROVED: Final = "unapproved/"
+#: The same for the mark that its keys are or were in the folder of a voter, and so in that voter's backups.
+BACKED_UP: Final = "backed-up/"
 #: The prefix of the state of each member's gateway.
 GATEWAYS: Final = "gateway/"
 #: The prefix of the log keys that mark removed members. It is followed by `NAME/TAG`.
@@ -153,7 +156,7 @@ class MemberRegistry:
         Call it after `PolicyStore.lead`.
 
         :param token: the join token that admits it
-        :raises ConfigError: if another member has its name or its tag
+        :raises ConfigError: if another member has its name or its tag, or its key has another name
         :raises NotLeader, NoQuorum: if it could not be logged
         """
         key = f"{PREFIX}{identity.tag.hex()}"
@@ -165,8 +168,17 @@ class MemberRegistry:
             if known is None:
                 async with self.authorship.admitting(CreationId("member", identity.tag.hex()), token):
                     await self._log.put(key, identity.raw)
+            elif (name := Identity.parse(known.value).name) != identity.name:
+                fix = "join with a new state directory, which gets new keys"
+                raise ConfigError(f"the key of {identity.name} is named {name}", fix=fix, item=identity.name)
             else:
                 await self._log.put(key, identity.raw)
+
+    async def mark_backed_up(self, member: Identity) -> None:
+        """Record that the backups of a voter have the keys of a member. Raises the control log's errors."""
+        key = BACKED_UP + member.tag.hex()
+        if key not in self._log.state.values and self.by_tag(member.tag) is not None:
+            await self._log.put(key, b"")
 
     async def confirm_nothing_unsent(self, retired: Identity) -> None:
         """Record that a retired node has no unsent events. Raises the control log's errors."""
@@ -182,6 +194,7 @@ class MemberRegistry:
             LEVELS,
             EXPECTED,
             UNAPPROVED,
+            BACKED_UP,
             GATEWAYS,
             RETIRED_AUTHORS,
             PREFIX,

@@ -64,6 +64,7 @@ RECORD_KINDS: Final = {
     "restored/": _OF_MEMBER,
     "seen/": _OF_MEMBER,
     "unapproved/": _OF_MEMBER,
+    "backed-up/": _OF_MEMBER,
     "expected/": _OF_MEMBER,
     "gateway/": _OF_MEMBER,
     "held-since/": _OF_MEMBER,
