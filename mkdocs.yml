@@ -50,20 +50,22 @@ nav:
   - Tutorial:
       - tutorial/install.md
       - tutorial/first-steps.md
-  - Guides:
-      - guide/thirty-sites.md
       - guide/gateways.md
-      - guide/durable.md
-      - guide/consuming.md
-      - guide/pipelines.md
       - guide/windows.md
       - guide/alarms.md
+      - guide/database.md
+      - guide/changes.md
       - guide/testing.md
       - guide/apps.md
       - guide/trace-a-problem.md
-      - guide/jaeger.md
   - More tasks:
+      - guide/thirty-sites.md
+      - Process events:
+          - guide/consuming.md
+          - guide/pipelines.md
+          - guide/stages.md
       - Send and receive:
+          - guide/durable.md
           - guide/fleets.md
           - guide/history.md
           - guide/backfill.md
@@ -75,6 +77,7 @@ nav:
           - guide/failover.md
           - guide/elections.md
       - Connect other systems:
+          - guide/gateway-options.md
           - guide/connectors.md
           - guide/sensors.md
           - recipes/devices.md
@@ -84,6 +87,8 @@ nav:
       - Explore data:
           - guide/console.md
           - guide/notebooks.md
+          - guide/diagnostics.md
+          - guide/jaeger.md
       - Coming from:
           - coming-from/nats-py.md
           - coming-from/faststream.md
@@ -127,6 +132,7 @@ nav:
       - reference/consumers.md
       - reference/event-time.md
       - reference/compatibility.md
+      - reference/simulation.md
       - reference/lazy-payloads.md
       - reference/remote-calls.md
       - reference/write-requests.md

@@ -22,7 +22,7 @@ Templates are actors that are ready to use. [Actor behaviour](actors.md#template
 ports, and what all have in common.
 An `Expression` is [an expression or its text](expressions.md). `Seconds` and `Count` are above
 0, and sizes are in bytes.
-A [gateway](../guide/gateways.md#change-a-running-gateway) applies an edit of any parameter
+A [gateway](../guide/changes.md#change-a-running-gateway) applies an edit of any parameter
 that the state does not depend on.
 
 ```python

@@ -20,7 +20,7 @@ from meshfold_connectors.gateway import plan
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_core.ports.connectors import Secret
 
-GUIDE = Path(__file__).parents[2] / "docs/guide/gateways.md"
+GUIDE = Path(__file__).parents[2] / "docs/guide/gateway-options.md"
 RECORDER = """format = "meshfold-network/1"
 name = "recorder"
 failover = true
