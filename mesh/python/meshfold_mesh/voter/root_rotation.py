@@ -45,7 +45,7 @@ from meshfold_security import Authority, Identity, Issuer, KeyStore, KeyTree
 from meshfold_security.root_chain import RecoveryKey, RootChain
 from meshfold_security.voter_list import Voter
 
-__all__ = ("NewKeys", "RotationPlan", "rotate_root")
+__all__ = ("NewKeys", "RootRotationPlan", "rotate_root")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class NewKeys:
 
 
 @dataclass(frozen=True, slots=True)
-class RotationPlan:
+class RootRotationPlan:
     """What happens to the members. All others follow by themselves."""
 
     #: those whose keys were in the folder of a voter, and those that the operator has named
@@ -77,7 +77,7 @@ def rotate_root(
     since_ms: int,
     retire: Collection[str] = (),
     newer_policy: bytes = b"",
-) -> RotationPlan:
+) -> RootRotationPlan:
     """Create in `folder` the successor of the stopped voter `name`. Blocks until it is on disk.
 
     :param new_keys: called after all checks. With None, nothing is written
@@ -145,7 +145,7 @@ def _next_chain(old: StoppedVoter, recovery: RecoveryKey, root: Authority, next_
     return chain
 
 
-def _plan(context: Context, old: StoppedVoter, since_ms: int, retire: Collection[str]) -> RotationPlan:
+def _plan(context: Context, old: StoppedVoter, since_ms: int, retire: Collection[str]) -> RootRotationPlan:
     revoked = frozenset[bytes]().union(*(policy.revoked for policy in old.policies))
     logged = (Identity.parse(saved.value) for saved in old.state.snapshot(MEMBERS).values())
     local = list(filter(None, map(read_identity, context.state_dir.glob("nodes/*"))))
@@ -162,7 +162,7 @@ def _plan(context: Context, old: StoppedVoter, since_ms: int, retire: Collection
     exposed |= {
         member.name for member in members.values() if BACKED_UP + member.tag.hex() in old.state.values
     }
-    plan = RotationPlan([], [])
+    plan = RootRotationPlan([], [])
     for member in sorted(members.values(), key=lambda member: member.name):
         joined_ms = logged_authorship(old.state, CreationId("member", member.tag.hex())).created_ms
         if exposed & {member.name, member_of(member.name)} or is_operator(member.name):
@@ -179,7 +179,7 @@ def _write_voter(
     new: Context,
     root: Authority,
     issuer: Issuer,
-    plan: RotationPlan,
+    plan: RootRotationPlan,
     *,
     since_ms: int,
     now_ms: int,

@@ -20,7 +20,7 @@ from meshfold_ops.cli.voter_commands import KeyFile, PolicyFile, read_policy, un
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
-    from meshfold_mesh.voter.root_rotation import RotationPlan
+    from meshfold_mesh.voter.root_rotation import RootRotationPlan
 
 __all__ = ("created", "recovery_hash", "rotate_root", "set_recovery_key")
 
@@ -148,7 +148,7 @@ def rotate_root(
     raise typer.Exit(exit_code((), holds=yes))
 
 
-def _plan_lines(plan: RotationPlan) -> list[str]:
+def _plan_lines(plan: RootRotationPlan) -> list[str]:
     retired, unapproved = (
         ", ".join(member.name for member in members) or "nobody"
         for members in (plan.retired, plan.unapproved)
