@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import os
+import signal
 import zipfile
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -296,6 +297,17 @@ def test_hostile_wasm_fails_its_tick_only(
         True,
         True,
     ]
+
+
+def test_a_trap_needs_no_signal_handler(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+    """Another library of the process can replace that handler, or block the signal."""
+    packs.load(built(wasm_source(tmp_path, "(i32.load (i32.const -8))"), key))
+    template = packs.template("units/scale")
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGSEGV, signal.SIGILL])
+    try:
+        assert "out of bounds" in results(template, 1.0)[0]
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 @pytest.mark.covers("R43")

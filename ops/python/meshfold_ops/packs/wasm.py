@@ -47,6 +47,8 @@ class _Function:
         self.declared = declared
         config = wasmtime.Config()
         config.consume_fuel = True
+        # Otherwise a trap ends the process if another library has blocked SIGSEGV, or replaced its handler.
+        config.signals_based_traps = False
         config.wasm_threads = False
         config.parallel_compilation = False
         config.cranelift_nan_canonicalization = True
