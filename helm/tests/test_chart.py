@@ -506,7 +506,8 @@ def test_the_notes_say_what_to_do_next_and_what_is_weak(chart: Chart) -> None:
     assert "has one voter" in chart.notes()
     mesh_logins = {"voters": {"replicas": 3}, "broker": {"auth": {"method": "mesh"}}}
     assert "nats-server.conf" in chart.notes(mesh_logins)
-    assert "WARNING" not in chart.notes(mesh_logins)
+    assert "WARNING: mesh.recoveryKeyHash is not set" in chart.notes(mesh_logins)
+    assert "WARNING" not in chart.notes(mesh_logins | {"mesh": {"recoveryKeyHash": "a" * 64}})
     assert "dev.enabled is set" in chart.notes(SETS["trying things"])
     assert "Every pod of the cluster" in chart.notes({"networkPolicy": {"enabled": False}})
 

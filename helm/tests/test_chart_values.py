@@ -217,6 +217,7 @@ OTHERS: dict[str, Any] = {
     "image.digest": "sha256:" + "b" * 64,
     "image.pullPolicy": "Always",
     "image.pullSecrets": ["pull"],
+    "mesh.recoveryKeyHash": "a" * 64,
     "broker.url": "nats://other:4222",
     "broker.auth.method": "creds",
     "broker.externalUrl": "nats://other:4222",

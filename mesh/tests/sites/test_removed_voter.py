@@ -23,7 +23,6 @@ from meshfold_mesh.protocol.links import (
     LINK_VOTERS_CHANGED,
     LinkPlanQuery,
     ReportSiteKeys,
-    SiteKeys,
 )
 from meshfold_mesh.protocol.members import INVITE_PUT
 from meshfold_mesh.protocol.site_names import mirror_of
@@ -196,7 +195,7 @@ async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_tha
     link = ship.node("link-1")
     assert link is not None and old_list is not None and known_voters.current is not None
     earlier, forged = (
-        ReportSiteKeys("local", SiteKeys(b"", SiteVoters.write(thief.authority.issuer, voters)))
+        ReportSiteKeys("local", b"", SiteVoters.write(thief.authority.issuer, voters))
         for voters in (old_list, known_voters.current)
     )
     await link.admin.query(LINK_VOTERS_CHANGED, earlier)

@@ -230,10 +230,12 @@ class SiteKeys(Record, frozen=True):
 
 
 class ReportSiteKeys(ChangeRequest, frozen=True):
-    """Forwards the keys of a remote site, after all of its earlier events are stored."""
+    """Forwards the `SiteKeys` of a remote site, after all of its earlier events are stored."""
 
     site: Name
-    keys: SiteKeys
+    roots: bytes
+    voters: bytes
+    next_card: tuple[Card, bytes] | None = None
 
 
 class UseNextKey(ChangeRequest, frozen=True):

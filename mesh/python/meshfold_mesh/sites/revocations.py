@@ -119,7 +119,8 @@ class CrossingRevocations:
             await _wait_until_stored(
                 channel for name, channel in link.journal.incoming.items() if not link.refusal(name)
             )
-        await self._parts.voter_client.ask(LINK_VOTERS_CHANGED, ReportSiteKeys(link.name, keys))
+        report = ReportSiteKeys(link.name, keys.roots, keys.voters, keys.next_card)
+        await self._parts.voter_client.ask(LINK_VOTERS_CHANGED, report)
         return NOTHING
 
     async def _wait_for_earlier_events(self, link: SiteLink, routes: set[str]) -> None:

@@ -92,7 +92,7 @@ def recovery_key(path: Path, *, new: bool) -> RecoveryKey:
 def recovery_path(chosen: Path | None, folder: Path) -> Path:
     """Return the file for the recovery key of a state directory. In there, it would be in every backup."""
     path = chosen or Path(f"{os.path.abspath(folder)}-recovery.key")
-    if path.resolve().is_relative_to(folder.resolve()):
+    if Path(os.path.realpath(path)).is_relative_to(os.path.realpath(folder)):
         raise ConfigError(
             f"{path} would be stolen together with the voter in {folder}",
             fix="choose a path outside of that folder",

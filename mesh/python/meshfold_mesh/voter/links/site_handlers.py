@@ -319,16 +319,16 @@ class SiteHandlers:
             if site is None:
                 raise FrameRejected("cluster", "the voter list is from another mesh")
             known_roots = self._registry.roots(site.card.fingerprint)
-            mesh = site.card.mesh.with_roots(known_roots).with_roots(query.keys.roots)
-            voters = SiteVoters.check(query.keys.voters, mesh) if query.keys.voters else None
+            mesh = site.card.mesh.with_roots(known_roots).with_roots(query.roots)
+            voters = SiteVoters.check(query.voters, mesh) if query.voters else None
             if mesh.chain.rotations and voters is None:
                 raise FrameRejected("sig", "new root keys without their voters")
             if mesh.roots != known_roots:
                 await self._registry.put_roots(mesh)
             if voters is not None:
                 await self._follow_voters(site, voters, mesh.chain.rotations)
-            if query.keys.next_card is not None and mesh.chain.rotations:
-                await self._follow_card(site, *query.keys.next_card, mesh)
+            if query.next_card is not None and mesh.chain.rotations:
+                await self._follow_card(site, *query.next_card, mesh)
         return NOTHING
 
     async def _follow_voters(self, site: LinkedSite, said: SiteVoters, rotations: int) -> None:
