@@ -1,8 +1,4 @@
-"""`Plant`: hosts at one switch, which run the commands of docs/operate.
-
-If MESHFOLD_TEST_PREVIOUS names a checkout of the previous version after `make bootstrap`,
-the hosts start with that version.
-"""
+"""`Plant`: hosts at one switch, which run the commands of docs/operate."""
 
 from __future__ import annotations
 
@@ -23,7 +19,7 @@ from integration.machines import wait_for
 HANDBOOK = Path(__file__).parents[1] / "docs/operate"
 CONTEXT = "--context node/context.json"
 #: The last number of each host's address. The new hosts `d`, `e` and `f` take those of `a`, `c` and `b`.
-ADDRESSES = {"a": 1, "b": 2, "c": 3, "d": 1, "e": 3, "f": 2, "edge": 9}
+ADDRESSES = {"a": 1, "b": 2, "c": 3, "d": 1, "e": 3, "f": 2, "office": 8, "edge": 9}
 REPLACEMENTS = ("d", "e", "f")
 SET_UP = ("Create the mesh", "Start the voters", "Define the permissions", "Run your application")
 #: The timeout for results after a fault.
@@ -35,8 +31,8 @@ def ip(command: str) -> None:
     subprocess.run(["ip", *command.split()], check=True)
 
 
-def section_of(page: str, section: str) -> str:
-    return (HANDBOOK / page).read_text().split(f"## {section}\n")[1].split("\n## ")[0]
+def section_of(page: str, section: str, handbook: Path = HANDBOOK) -> str:
+    return (handbook / page).read_text().split(f"## {section}\n")[1].split("\n## ")[0]
 
 
 def commands_in(text: str) -> list[tuple[str, str, str]]:
@@ -51,16 +47,19 @@ def commands_in(text: str) -> list[tuple[str, str, str]]:
 
 
 class Plant:
-    """Hosts at one switch."""
+    """Hosts at one switch.
 
-    def __init__(self, folder: Path) -> None:
+    :param first_release: the checkout whose Meshfold the hosts have at first
+    """
+
+    def __init__(self, folder: Path, first_release: Path = CHECKOUT) -> None:
+        self._first_release = first_release
         self._folder = folder
         self._switch = f"mf{os.getpid()}-"
         self.hosts: dict[str, Host] = {}
         self._ledger = folder / "ledger"
 
     def wire(self) -> None:
-        previous = os.environ.get("MESHFOLD_TEST_PREVIOUS")
         ip(f"netns add {self._switch}")
         ip(f"-n {self._switch} link add switch up type bridge")
         for name, number in ADDRESSES.items():
@@ -73,7 +72,7 @@ class Plant:
             )
             for command in (f"addr add 10.78.0.{number}/24 dev wire", "link set wire up", "link set lo up"):
                 ip(f"-n {space} {command}")
-            checkout = Path(previous) if previous and name not in REPLACEMENTS else CHECKOUT
+            checkout = CHECKOUT if name in REPLACEMENTS else self._first_release
             # The voter of b has its own disk, with a little more space than `status` asks for.
             disks = {"/var/lib/meshfold": "400M"} if name == "b" else {}
             self.hosts[name] = Host(self._folder / name, space, checkout, disks)
@@ -84,6 +83,9 @@ class Plant:
 
     def connect(self, name: str) -> None:
         ip(f"-n {self._switch} link set to-{name} master switch up")
+
+    def disconnect(self, name: str) -> None:
+        ip(f"-n {self._switch} link set to-{name} down")
 
     def power_on(self, *names: str) -> None:
         """Connect and boot hosts. A new one is prepared as the handbook says."""
@@ -113,13 +115,13 @@ class Plant:
     def power_off(self, *names: str) -> None:
         """Cut the network first, so that no connection is closed."""
         for name in names:
-            ip(f"-n {self._switch} link set to-{name} down")
+            self.disconnect(name)
         for name in names:
             self.hosts[name].cut_power()
 
-    def follow(self, page: str, section: str, on: str = "") -> None:
+    def follow(self, page: str, section: str, on: str = "", handbook: Path = HANDBOOK) -> None:
         """Run the commands of a section. `on` replaces the host `c` in them."""
-        text = section_of(page, section)
+        text = section_of(page, section, handbook)
         for rules in re.findall(r"```toml\n(.*?)```", text, re.DOTALL):
             self.hosts["a"].path("/var/lib/meshfold/rules.toml").write_text(rules)
         for host, prompt, line in commands_in(text):
@@ -137,12 +139,16 @@ class Plant:
                 shutil.copytree(host.path(source), self.hosts[other].path(folder))
                 self.hosts[other].check("sync", "--file-system", folder)
                 shutil.rmtree(host.path(source))
+            case ["/opt/meshfold/bin/pip", "install", *_, "dist-0.4/*.whl"]:
+                host.install(self._first_release)
             case ["/opt/meshfold/bin/pip", "install", *_]:
                 host.install()
             case ["timedatectl", "set-ntp", "true"]:
                 host.path("/var/lib/wrong-clock").unlink()
             case ["journalctl", "--vacuum-size=100M"]:
                 host.path("/var/lib/meshfold/filler").unlink()
+            case _ if "/*" in line or "*/" in line:
+                self._execute(host, prompt, ["sh", "-ec", line])
             case words:
                 self._execute(host, prompt, words)
 

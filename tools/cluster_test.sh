@@ -3,7 +3,6 @@
 #
 # Needs root on Debian, Go, and micromamba to install Kubernetes into ${XDG_CACHE_HOME:-~/.cache}/meshfold. It builds the image,
 # unless MESHFOLD_TEST_IMAGE names one that the Docker engine has. The cluster has no connection to any network.
-# To test an upgrade too, set MESHFOLD_TEST_PREVIOUS to a checkout of the previous version.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 programs=${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/meshfold/kubernetes
@@ -22,9 +21,6 @@ if [[ -z ${MESHFOLD_TEST_IMAGE:-} ]]; then
     trap 'tools/docker.sh stop' EXIT
     export DOCKER_HOST MESHFOLD_TEST_IMAGE=meshfold-test/node:ci
     tools/image.sh "$MESHFOLD_TEST_IMAGE"
-    if [[ -n ${MESHFOLD_TEST_PREVIOUS:-} ]]; then
-        "$MESHFOLD_TEST_PREVIOUS/tools/image.sh" meshfold-test/node:previous
-    fi
 fi
 MESHFOLD_TEST_NATS_IMAGE=$(tools/nats_image.sh)
 export MESHFOLD_TEST_NATS_IMAGE

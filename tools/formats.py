@@ -36,13 +36,16 @@ _OWN_LAYOUTS: Final = {
     "consensus": ("meshfold_consensus.",),
     "mesh": ("meshfold_mesh.",),
 }
-#: A mesh is stopped for the upgrade from this level, so no node has to understand its calls and heartbeats.
+#: A mesh is stopped for the upgrade from this level, so no node has to understand its calls and messages.
 STOPPED_LEVEL: Final = 3
 STOPPED_RECORDS: Final = (
     "record call.",
     "record site_call.voters.",
-    "record message.heartbeat",
-    "record message.member_list",
+    *(
+        f"record message.{name}"
+        for name in ("credit", "heartbeat", "member_list", "query", "response", "write")
+    ),
+    "record link.packet",
 )
 #: Records of that level that no later release reads.
 OBSOLETE_RECORDS: Final = ("record control.signer",)

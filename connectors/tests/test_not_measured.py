@@ -18,7 +18,7 @@ from meshfold.connectors import Reading
 from meshfold.core import time_weighted_mean
 from meshfold.core.sensors import ChangeFilter
 from meshfold.mesh import Node
-from meshfold.testing import SimulatedMesh, simulate
+from meshfold.testing import SimulatedMesh
 
 pytestmark = pytest.mark.slow
 
@@ -190,26 +190,6 @@ async def test_bad_readings_give_only_the_gaps_that_they_state(mesh: SimulatedMe
     await mesh.advance(2)
     gaps = {(gap.reason, gap.key) for gap in (await centre.history(RAW)).gaps}
     assert gaps == {("not_measured", "without a clock"), ("source", None)}
-
-
-def test_outages_are_recorded_only_once_all_nodes_can_read_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def scenario(mesh: SimulatedMesh) -> list[bool]:
-        centre = await start(mesh, tmp_path)
-        has_gaps: list[bool] = []
-        for command in ("upgrade status", "upgrade finish --force"):
-            await mesh.command(command, check=False)
-            await mesh.advance(3)
-            mesh.gateway("site").source("meter").send(95.0, key="quiet")
-            await mesh.advance(1)
-            await mesh.restart("site")
-            await mesh.advance(3)
-            has_gaps.append(bool((await centre.history(RAW)).gaps))
-        return has_gaps
-
-    monkeypatch.setattr("meshfold_mesh.voter.policy.policy_store.NEWEST_LEVEL", 3)
-    assert simulate(scenario) == [False, True]
 
 
 async def test_a_source_that_never_returns_after_a_crash_is_not_held(

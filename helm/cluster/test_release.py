@@ -45,9 +45,6 @@ CA = "demo-meshfold-nats-ca"
 CERTIFICATE = "demo-meshfold-nats-tls"
 TIMEOUT = f"--timeout={WAIT_S}s"
 IMAGE = os.environ["MESHFOLD_TEST_IMAGE"]
-#: A checkout of the previous version, and its image.
-PREVIOUS = os.environ.get("MESHFOLD_TEST_PREVIOUS")
-PREVIOUS_IMAGE = "meshfold-test/node:previous"
 VALUES: dict[str, Any] = {
     "voters": {"replicas": 3},
     "nats": {"replicas": 3},
@@ -75,7 +72,7 @@ VALUES: dict[str, Any] = {
 
 @pytest.fixture(scope="module", autouse=True)
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    running = cluster_for_chart(tmp_path_factory.mktemp("cluster"), *([PREVIOUS_IMAGE] if PREVIOUS else []))
+    running = cluster_for_chart(tmp_path_factory.mktemp("cluster"))
     run("kubectl", "create", "configmap", "app", f"--from-file={HERE / 'numbers_app.py'},{ledger.__file__}")
     yield running
     running.stop()
@@ -400,28 +397,6 @@ def test_a_worker_with_a_volume_continues_as_the_same_member_until_its_claim_is_
     upgrade("--wait")
     run("kubectl", "delete", f"persistentvolumeclaim/state-{pod}", TIMEOUT)
     eventually(lambda: not members("billing"))
-
-
-@pytest.mark.skipif(not PREVIOUS, reason="MESHFOLD_TEST_PREVIOUS is not set")
-def test_an_upgrade_from_the_previous_chart_and_image_loses_nothing() -> None:
-    remove_everything()
-    install(chart=Path(f"{PREVIOUS}/helm/meshfold"), image=PREVIOUS_IMAGE)
-    before = voters()
-    # The sink has the ledger, so it is upgraded last.
-    sink = "deployment/demo-meshfold-sink"
-    run("kubectl", "rollout", "pause", sink)
-    with nothing_lost():
-        upgrade()
-        for part in (
-            f"statefulset/{VOTERS}",
-            NATS,
-            "deployment/demo-meshfold-source",
-        ):
-            run("kubectl", "rollout", "status", part, TIMEOUT)
-        assert voters() == before
-    run("kubectl", "rollout", "resume", sink)
-    install()
-    flowing()
 
 
 def test_a_release_runs_on_an_external_nats_server() -> None:

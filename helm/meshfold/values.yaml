@@ -37,6 +37,8 @@ mesh:
   name: mesh
   # -- Restore the mesh from backups, instead of creating one. In an empty namespace, the first voter waits for its backup, and no worker starts until you remove the value. An existing mesh is not replaced: its workers keep running, but new kinds of workers do not start, and no member is retired.
   restore: false
+  # -- Upgrade from Meshfold 0.4: each pod first makes a backup on its volume. Stop all pods before you set it. Without it, a voter does not start on a volume of 0.4.
+  offlineUpgrade: false
   # -- Output of `meshfold voter recovery-hash`, for a new mesh. Only that recovery key can replace a stolen root key.
   recoveryKeyHash: ""
   root:

@@ -13,6 +13,7 @@ import msgspec
 
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_ops.deploy.offline_upgrade import BACKUP_SUFFIX, plan_upgrade, run_upgrade
 from meshfold_testing.broker import BrokerStore
 from meshfold_testing.broker.store import Record, Stream, StreamConfig
 from meshfold_testing.programs import BrokerProgram
@@ -85,7 +86,8 @@ class SavedMesh(SimulatedMesh):
         )
         broker.store = _store_of(self.root_key.with_name(STREAMS))
         for context in sorted(self.root_key.parent.glob("*/context.json")):
-            self._add_node(context.parent.name)
+            if not context.parent.name.endswith(BACKUP_SUFFIX):
+                self._add_node(context.parent.name)
         self._add_node("link-1", self._home)
         await self._start([broker], settle_s=0)
 
@@ -123,6 +125,8 @@ def reopen(release: Path, test: Callable[[SavedMesh], Awaitable[T]], *, seed: in
     """
     with _SavedRun(seed) as run:
         extract(release / ARCHIVE, run.simulation.folder)
+        folders = [path.parent for path in run.simulation.folder.glob("*/hub/context.json")]
+        run_upgrade(plan_upgrade(folders), lambda step: None)
         mesh = run.mesh
         assert isinstance(mesh, SavedMesh)
 

@@ -20,6 +20,7 @@ from integration.compatibility.saved_mesh import ARCHIVE, SavedMesh, extract, re
 from integration.compatibility.write import start_a_listener, write
 from meshfold.core.errors import UnsupportedFormat
 from meshfold.core.stores import EventLog, Keyspace
+from meshfold_core.record_codec import RUNNING_LEVEL_MIN
 from meshfold_mesh.connectors.peer_offset import PeerOffset
 from meshfold_ops.cli.app import command_tree
 from tools.formats import LEVEL_FILE, OBSOLETE_RECORDS, STOPPED_LEVEL, STOPPED_RECORDS
@@ -44,6 +45,11 @@ async def stored(node: mf.Node, route: mf.Route[Any]) -> list[Any]:
     history = await node.history(route)
     assert not history.gaps
     return list(history.values)
+
+
+def needs_stop(release: Path) -> bool:
+    """Return whether the nodes of a release count as offline."""
+    return int((release / LEVEL_FILE).read_text()) == STOPPED_LEVEL
 
 
 def test_a_released_version_has_its_files_recorded() -> None:
@@ -82,6 +88,7 @@ def test_the_plant_continues_where_it_has_crashed(release: Path) -> None:
     async def test(mesh: SavedMesh) -> None:
         await mesh.start("hub")
         assert plant.RULES.strip() in (await mesh.command("rules export")).out
+        assert (await mesh.command("upgrade status --json", check=False)).json["level"] >= RUNNING_LEVEL_MIN
         app = Panel()
         worker, panel = await mesh.start(plant.worker_app, ("panel", app))
         assert await stored(panel, plant.weights) == weights_of(1, 2, 3, 4, 5)
@@ -178,7 +185,9 @@ def test_the_packets_of_a_node_reach_a_live_reader_and_the_store(release: Path) 
         with wire.tapped():
             received = await start_a_listener(mesh)
             await wire.replay(load(release / PACKETS, list[Sent]), beside="display")
-        assert received == [Weight(30), Weight(40, "long " * 400)]
+        assert received == ([] if needs_stop(release) else [Weight(30), Weight(40, "long " * 400)])
+        is_named = "sensor runs Meshfold 0.4" in (await mesh.command("status", check=False)).out
+        assert is_named == needs_stop(release)
         display = mesh.node("display")
         assert display is not None
         assert await stored(display, plant.weights) == weights_of(1, 2, 3, 4, 5, 6, 7, 8)
@@ -203,10 +212,9 @@ def offset_in(stored: bytes) -> object:
 def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
     bodies = load(release / BODIES, dict[str, list[bytes]])
     assert {kind.split()[0] for kind in bodies} == {"record", "raft"}
-    is_stopped = int((release / LEVEL_FILE).read_text()) == STOPPED_LEVEL
     for kind, group in bodies.items():
         # The plant does not continue unless its head is read.
-        if is_stopped and kind.startswith(
+        if needs_stop(release) and kind.startswith(
             (*STOPPED_RECORDS, *OBSOLETE_RECORDS, "record control.stream_head")
         ):
             continue

@@ -20,7 +20,7 @@ import msgspec
 from meshfold_core.errors import StoreDamaged, UnsupportedFormat
 from meshfold_core.files import sync_path
 
-__all__ = ("VERSION_FILE", "Format")
+__all__ = ("VERSION_FILE", "Format", "folder_version")
 
 VERSION_FILE: Final = "format-version"
 _DIGITS_MAX: Final = 9
@@ -30,12 +30,31 @@ class _Versioned(msgspec.Struct):
     version: int
 
 
+def folder_version(folder: Path) -> int:
+    """Return the format version of a folder.
+
+    It is 0 for a missing or unreadable folder, because the caller reports that with a more specific error.
+
+    :raises StoreDamaged: if its version is not a number
+    """
+    path = folder / VERSION_FILE
+    try:
+        text = path.read_bytes().strip() if path.is_file() else b"0"
+    except (OSError, ValueError):
+        return 0
+    if not text.isdigit() or len(text) > _DIGITS_MAX:
+        raise StoreDamaged(
+            f"{path} does not hold the number of a version", fix="restore it", path=str(path), offset=0
+        )
+    return int(text)
+
+
 class Format(Enum):
     """An on-disk format: its display name, and the version that this release writes."""
 
     #: context, keys, identity, grants, logins, policy, replay windows, schemas and audit logs,
     #: also below `nodes/`
-    STATE_FOLDER = ("state folder", 3)
+    STATE_FOLDER = ("state folder", 4)
     #: the encrypted root, the issuer, and join tokens
     AUTHORITY_FOLDER = ("authority folder", 3)
     #: the log, its snapshots and votes, and the keys of routes
@@ -103,22 +122,8 @@ class Format(Enum):
         self.check(version, path)
 
     def check_folder(self, folder: Path) -> None:
-        """Like `check`, for a folder.
-
-        A missing or unreadable folder passes, because the caller reports that with a more specific error.
-
-        :raises StoreDamaged: if its version is not a number
-        """
-        path = folder / VERSION_FILE
-        try:
-            text = path.read_bytes().strip() if path.is_file() else b"0"
-        except (OSError, ValueError):
-            return
-        if not text.isdigit() or len(text) > _DIGITS_MAX:
-            raise StoreDamaged(
-                f"{path} does not hold the number of a version", fix="restore it", path=str(path), offset=0
-            )
-        self.check(int(text), folder)
+        """Like `check`, for the `folder_version` of a folder."""
+        self.check(folder_version(folder), folder)
 
     def mark_folder(self, folder: Path) -> None:
         """Write the current version to a folder that has no version file, and sync it to disk.

@@ -24,11 +24,14 @@ from meshfold_core.errors import FrameRejected, UnsupportedFormat, WiringError
 __all__ = (
     "FIRST_LEVEL",
     "NEWEST_LEVEL",
+    "RUNNING_LEVEL_MIN",
     "Codec",
     "EarlierShape",
     "VersionedCodec",
     "check_level",
     "split_level",
+    "with_level",
+    "without_level",
 )
 
 T = TypeVar("T")
@@ -37,11 +40,14 @@ Encoding = Literal["msgpack", "json", "trimmed"]
 
 #: The oldest format level that this release can read. No published version has an earlier one.
 FIRST_LEVEL: Final = 3
+#: The oldest level at which a node writes. Of earlier levels it reads only stored data, and no messages.
+RUNNING_LEVEL_MIN: Final = 4
 #: The newest format level that this release can read and write.
 NEWEST_LEVEL: Final[int] = 4
 
 #: Neither MessagePack nor UTF-8 ever starts with the byte 0xC1.
 _PREFIX: Final = b"\xc1L"
+_RUNNING_PREFIX: Final = _PREFIX + bytes([RUNNING_LEVEL_MIN])
 
 
 def check_level(level: int, what: str) -> None:
@@ -176,6 +182,21 @@ class Codec(VersionedCodec[T]):
 def split_level(data: bytes | memoryview) -> tuple[int, bytes | memoryview]:
     """Return the format level of an encoded record, and the record without its prefix."""
     return (data[2], memoryview(data)[3:]) if data[:2] == _PREFIX and len(data) > 2 else (FIRST_LEVEL, data)
+
+
+def with_level(body: bytes) -> bytes:
+    """Mark a message that has no codec, so that nodes below `RUNNING_LEVEL_MIN` reject it."""
+    return _RUNNING_PREFIX + body
+
+
+def without_level(message: bytes) -> bytes:
+    """Return what was passed to `with_level`.
+
+    :raises FrameRejected: with reason `version` if the message is not marked
+    """
+    if not message.startswith(_RUNNING_PREFIX):
+        raise FrameRejected("version", f"a message from before format level {RUNNING_LEVEL_MIN}")
+    return message[len(_RUNNING_PREFIX) :]
 
 
 def _prefix_of(level: int) -> bytes:

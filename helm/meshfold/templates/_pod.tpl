@@ -221,6 +221,16 @@
   securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
 {{- end -}}
 
+{{/* Backs up and upgrades the volume of a pod from 0.4. It is the first init container. Argument: (list $ folder). */}}
+{{- define "meshfold.upgradeContainer" -}}
+{{- if (index . 0).Values.mesh.offlineUpgrade -}}
+{{ include "meshfold.helperContainer" (list (index . 0) "upgrade") }}
+  args: [{{ index . 1 }}]
+  volumeMounts:
+    - {name: state, mountPath: /var/lib/meshfold}
+{{- end -}}
+{{- end -}}
+
 {{/* Joins the mesh before a worker starts. It alone gets the token, so it runs the common image and none of the app's code. Argument: $. */}}
 {{- define "meshfold.joinContainer" -}}
 {{ include "meshfold.helperContainer" (list $ "join") }}

@@ -64,6 +64,7 @@ spec:
       # The container `reload` sends a signal to the server.
       shareProcessNamespace: true
       initContainers:
+        {{- include "meshfold.upgradeContainer" (list $ "/var/lib/meshfold") | nindent 8 }}
         {{- include "meshfold.helperContainer" (list $ "check-store") | nindent 8 }}
           args: [/var/lib/meshfold, {{ quote $nats.replicas }}]
           env:

@@ -32,6 +32,7 @@ spec:
       {{- include "meshfold.spread" (list $ "voters" $voters) | nindent 6 }}
       serviceAccountName: "{{ $name }}"
       initContainers:
+        {{- include "meshfold.upgradeContainer" (list $ "/var/lib/meshfold/node") | nindent 8 }}
         {{- include "meshfold.controllerContainer" (list $ "prepare") | nindent 8 }}
         {{- with .Values.extraInitContainers }}
         {{- toYaml . | nindent 8 }}

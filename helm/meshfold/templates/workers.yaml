@@ -45,6 +45,7 @@ spec:
             matchLabels: {{- include "meshfold.componentSelector" $component | nindent 14 }}
         {{- end }}
       initContainers:
+        {{- include "meshfold.upgradeContainer" (list $ "/var/lib/meshfold/node") | nindent 8 }}
         {{- include "meshfold.joinContainer" $ | nindent 8 }}
         {{- with $.Values.extraInitContainers }}
         {{- toYaml . | nindent 8 }}

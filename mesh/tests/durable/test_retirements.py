@@ -11,7 +11,6 @@ from mesh.tests.durable.test_gaps import COPIES, FLEET, SUMS, summing, sums, wai
 from mesh.tests.durable.test_progress_reports import read
 from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
-from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, RETIREMENT_SEQ, EntryHeader, Sections, pack
@@ -111,7 +110,7 @@ async def test_a_state_that_a_successor_continues_is_tainted_unless_nothing_is_m
 async def test_a_writer_cannot_retire_another(simulated_mesh: SimulatedMesh) -> None:
     office, truck, thief = await simulated_mesh.start("office", "truck-1", "thief")
     await truck.publish(COPIES, 1, until="broker")
-    content = RETIREMENTS.encode(Retirements({bytes.fromhex(truck.id): time.time_ns()}), NEWEST_LEVEL)
+    content = RETIREMENTS.encode(Retirements({bytes.fromhex(truck.id): time.time_ns()}))
     await store_report(thief, COPIES, RETIREMENT_SEQ, content)
     assert not any(batch.reports for batch in await read(office, ReaderOffset(), COPIES, own=False))
     assert parts_of(office).diagnostics.refusals.rejected["role"] == 1

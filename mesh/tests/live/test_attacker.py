@@ -23,6 +23,7 @@ from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.core.ports import Message
 from meshfold.security import Capability, Grant
 from meshfold_core.model.registry import Action, FrameKind
+from meshfold_core.record_codec import with_level
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.local_enrolment import local_identity
 from meshfold_mesh.node import Node
@@ -202,7 +203,7 @@ class Attacker:
         subject = self.subjects.node("p", voter.tag)
         stamp = parts_of(self.hub).me.clock.physical.now()[0] // 1_000_000 << 16
         return subject, self.sealer.seal_members(
-            FrameKind.POLICY, signed.encode(), hlc=stamp, policy_epoch=0, subject=subject
+            FrameKind.POLICY, with_level(signed.encode()), hlc=stamp, policy_epoch=0, subject=subject
         )
 
     def heartbeat(self) -> tuple[str, bytes]:

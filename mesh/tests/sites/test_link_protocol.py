@@ -9,6 +9,7 @@ import pytest
 
 from mesh.tests.support.linking import MARKER, End, Simulation, forge
 from meshfold.core.errors import StoreUnavailable
+from meshfold_core.record_codec import without_level
 from meshfold_mesh.durable.offset import SequenceRanges
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites import Budget, LinkRules
@@ -26,6 +27,8 @@ from meshfold_mesh.sites.messages import (
     Offer,
     Signed,
 )
+from meshfold_mesh.sites.packets import PACKET
+from meshfold_mesh.sites.peer_connection import VERSION
 from meshfold_security.tunnel import check_statement, link_id
 
 pytestmark = pytest.mark.slow
@@ -90,6 +93,19 @@ def test_a_sender_that_went_another_way_after_a_rollback_begins_a_new_chain() ->
         sim.settle()
         assert sim.b.stored["x"][-1] == other
         assert sim.a.journal.totals.resets == sim.b.journal.totals.resets == 1
+
+
+def test_a_site_of_level_3_counts_as_offline_and_is_named_until_it_is_upgraded() -> None:
+    encode = PACKET.encode
+    with closing(Simulation(0, LinkRules())) as sim:
+        sim.a.publish("x")
+        with pytest.MonkeyPatch.context() as level_3:
+            level_3.setattr(PACKET, "encode", lambda packet: without_level(encode(packet)))
+            sim.step(100)
+        assert not sim.b.stored and sim.b.journal.totals.offline
+        assert "runs Meshfold 0.4" in sim.b.journal.totals.problems[VERSION]
+        sim.settle()
+        assert sim.b.stored == sim.a.published and not sim.b.journal.totals.problems
 
 
 def test_a_slow_path_causes_no_repairs() -> None:

@@ -18,7 +18,6 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.transactional_table import TransactionalTable
 from meshfold.core.errors import GrantDenied, TooLarge
 from meshfold.testing import SimulatedMesh
-from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, STATEMENT_SEQ, EntryHeader
 from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
@@ -262,7 +261,7 @@ async def signed(node: mf.Node | None, route: mf.Route[int], statement: RouteSta
             schema_id=PROGRESS_SCHEMA,
             first_seq=STATEMENT_SEQ,
             count=0,
-            meta=EntryHeader().wrap(ROUTE_STATEMENT.encode(statement, NEWEST_LEVEL)),
+            meta=EntryHeader().wrap(ROUTE_STATEMENT.encode(statement)),
             payload=b"",
             hlc=parts.me.clock.stamp(),
             policy_epoch=0,
@@ -308,7 +307,7 @@ async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: S
     # The producer, alone and together with the link nodes of both sites.
     edge = ship.mesh.node("edge")
     assert edge is not None
-    await store_report(edge, MINUTES, STATEMENT_SEQ, ROUTE_STATEMENT.encode(statement, NEWEST_LEVEL))
+    await store_report(edge, MINUTES, STATEMENT_SEQ, ROUTE_STATEMENT.encode(statement))
     forged = await signed(edge, MINUTES, statement)
     assert await vouched(ship, forged) == b""
     assert await refusal(await vouched(ship, forged, as_voter=False), forged) == "role"

@@ -17,6 +17,7 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.registry import FrameKind
+from meshfold_core.record_codec import with_level
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.transport import NatsTransport
@@ -48,7 +49,7 @@ class Attack:
         self, by: Node, kind: FrameKind = FrameKind.CONSENSUS, body: bytes = b"", subject: str = ""
     ) -> bytes:
         """A frame for the victim."""
-        return parts_of(by).sealing.seal_message(kind, self.told, body, subject or self.subject)
+        return parts_of(by).sealing.seal_message(kind, self.told, with_level(body), subject or self.subject)
 
     async def refused(self, frame: bytes, reason: str) -> None:
         """The victim counts it for that reason, and the group goes on."""
@@ -105,6 +106,10 @@ async def test_frames_that_are_no_voters_are_refused_and_counted(attack: Attack)
         ),
         "address",
     )
+    of_level_3 = parts_of(attack.voter).sealing.seal_message(
+        FrameKind.CONSENSUS, attack.told, b"", attack.subject
+    )
+    await attack.refused(of_level_3, "version")
     flipped = bytearray(attack.seal(attack.voter))
     flipped[-1] ^= 1
     await attack.refused(bytes(flipped), "sig")

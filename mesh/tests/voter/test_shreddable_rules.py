@@ -13,6 +13,7 @@ from meshfold.core.errors import ConfigError, WiringError
 from meshfold.testing import CommandFailed, SimulatedMesh
 from meshfold_connectors.file_source import FileSource
 from meshfold_mesh.rules import parse_rules
+from meshfold_mesh.voter.policy.shreddable_upgrade import list_shreddable_routes
 
 FUEL = mf.route("engine/fuel/used", int, retention="30d")
 CREW = mf.route("engine/crew/names", str, retention="30d")
@@ -97,7 +98,7 @@ async def test_the_upgrade_lists_the_routes_that_writers_have_made_shreddable(
     control = control_of(hub)
     await hub._reply(control.policy_store.make_shreddable([CREW.addr, FUEL.addr]))
     for _ in range(2):
-        await mesh.command("upgrade finish")
+        await hub._reply(list_shreddable_routes(control.rules, control.policy_store.record.epochs, "hub", 0))
     assert control.rules.revision.revision == 1 + bool(rules)
     assert control.rules.current.shreddable == (CREW.addr, FUEL.addr)
     assert control.rules.revision.text.startswith(rules)

@@ -194,6 +194,8 @@ def contents(folder: Path) -> dict[object, object]:
     ("form", "step"), [(form, step) for form in WRITERS for step in (1, -1) if form.version + step], ids=str
 )
 def test_another_format_is_refused_and_left_untouched(form: Format, step: int, tmp_path: Path) -> None:
+    # The version before that of a state folder is that of 0.4, which is upgraded.
+    step -= form is Format.STATE_FOLDER and step < 0
     with pytest.MonkeyPatch.context() as other_release:
         other_release.setattr(form, "_value_", (form.title, form.version + step))
         openers = WRITERS[form](tmp_path)

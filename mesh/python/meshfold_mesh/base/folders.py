@@ -14,9 +14,10 @@ from typing import IO, ClassVar, Final, Self
 from weakref import WeakSet
 
 from meshfold_core.errors import ConfigError
-from meshfold_core.formats import VERSION_FILE, Format
+from meshfold_core.formats import VERSION_FILE
 from meshfold_mesh.base.files import resolves_outside
 from meshfold_mesh.base.forks import register_after_fork
+from meshfold_mesh.base.state_version import check_state_version
 
 __all__ = ("FolderLock", "check_links", "is_trusted", "lock_folder", "state_folder", "user_folder")
 
@@ -57,7 +58,7 @@ def state_folder(path: Path) -> Path:
             item="--state-dir",
         )
     absolute = Path(os.path.abspath(path))
-    Format.STATE_FOLDER.check_folder(absolute)
+    check_state_version(absolute)
     try:
         entries = [entry for entry in os.scandir(absolute) if entry.name not in IGNORED]
         _check_owners(absolute, entries)

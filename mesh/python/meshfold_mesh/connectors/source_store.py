@@ -37,7 +37,6 @@ from meshfold_mesh.durable.disk.committer import Committer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.writing.outage import outage_reports
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
-from meshfold_native import format_level_of
 
 __all__ = ("SourceStore",)
 
@@ -233,7 +232,7 @@ class SourceStore:
 
     async def _seal(self) -> None:
         self._origins.report_before()
-        for content in outage_reports(self._outages.take(), format_level_of(self._graph)):
+        for content in outage_reports(self._outages.take()):
             self.share.add_held_report(self._origins.writer, content)
         await poll_until(
             lambda: all(

@@ -28,7 +28,7 @@ from meshfold_core.model.ids import event_id, parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.operators.state_changes import Increment
-from meshfold_core.record_codec import FIRST_LEVEL, Codec
+from meshfold_core.record_codec import RUNNING_LEVEL_MIN, Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
 from meshfold_mesh.consumers.producer_shares import ProducerShares
@@ -128,7 +128,7 @@ class DeadLetters:
         shares: ProducerShares | None = None,
         *,
         rewind_ns: int = 0,
-        format_level: Callable[[], int] = lambda: FIRST_LEVEL,
+        format_level: Callable[[], int] = lambda: RUNNING_LEVEL_MIN,
     ) -> None:
         self._format_level = format_level
         self._shares = shares or ProducerShares(limit_bytes)

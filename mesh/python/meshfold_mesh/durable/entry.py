@@ -36,7 +36,6 @@ __all__ = (
     "RETIREMENT_SEQ",
     "SNAPSHOT_SCHEMA",
     "STATEMENT_SEQ",
-    "STOP_LEVEL",
     "STOP_SEQ",
     "TASK_STOP_SEQ",
     "VOTER_SCHEMA_TAG",
@@ -105,11 +104,9 @@ RETIREMENT_SEQ: Final = 4
 WITH_GAPS_SEQ: Final = 5
 #: That of a voter's route statement.
 STATEMENT_SEQ: Final = 6
-#: Those of the last report of a node, and of one of its tasks, that stops with nothing left to send. They
-#: exist from the format level `STOP_LEVEL` on.
+#: Those of the last report of a node, and of one of its tasks, that stops with nothing left to send.
 STOP_SEQ: Final = 7
 TASK_STOP_SEQ: Final = 8
-STOP_LEVEL: Final = 4
 #: The bits that hold the length of the producer id, and those that announce the parts of a position.
 _ID_BITS: Final = 24
 _WITH_EVENT: Final = 32

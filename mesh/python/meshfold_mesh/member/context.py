@@ -23,6 +23,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import read_named
 from meshfold_mesh.base.folders import is_trusted, user_folder
 from meshfold_mesh.base.shutdown import SHUTDOWN_TIMEOUT_S
+from meshfold_mesh.base.state_version import check_state_version, upgrade_state_version
 from meshfold_mesh.transport import Login, TlsFiles
 
 __all__ = ("Context", "contexts_dir")
@@ -124,6 +125,7 @@ class Context:
         )
         record["voters"] = [voter.hex() for voter in self.voters]
         try:
+            upgrade_state_version(self.state_dir)
             Format.STATE_FOLDER.mark_folder(self.state_dir)
             replace_file(self.path, _CONTEXT.encode(_File(**record)), 0o600, is_shared=True)
         except OSError as error:
@@ -227,7 +229,7 @@ class Context:
     @classmethod
     def _read(cls, path: Path) -> Context:
         try:
-            Format.STATE_FOLDER.check_folder(Path(os.path.realpath(path)).parent)
+            check_state_version(Path(os.path.realpath(path)).parent)
             record = _CONTEXT.decode(read_named(path, FILE_BYTES_MAX, str(path)))
             folder = path.resolve().parent
             if record.member:

@@ -39,6 +39,8 @@ MEMBER_TIMEOUT_S = 2.5
 IDLE_HEARTBEAT_S = 4.0
 IDLE_TIMEOUT_S = 9.5
 MEMBERS_MAX = MESH_MEMBERS_MAX
+#: A node that gets no response repeats its request within this time.
+REPEAT_MS_MAX = 300_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +115,8 @@ class Directory:
         self._heard_order: dict[bytes, None] = {}
         #: an ordered set of those whose last heartbeat names a use
         self._using: dict[bytes, None] = {}
+        #: when each node of format level 3 has last sent a request, by the monotonic clock
+        self._not_upgraded_ms: dict[bytes, int] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
         #: the nodes whose last heartbeat names a route, each with the time in ms since which it does: owners
         #: by address, and users by `FORM ADDRESS`
@@ -304,6 +308,19 @@ class Directory:
         """
         newest_first = reversed(self._heard_order)
         return list(takewhile(lambda tag: self._seen[tag].at_mono_ns >= mono_ns, newest_first))[::-1]
+
+    def heard_level_3(self, tag: bytes) -> None:
+        """Record that a member has sent a request of format level 3, which gets no response."""
+        self._not_upgraded_ms[tag] = self._clock.mono_ms()
+
+    def not_upgraded(self) -> list[Identity]:
+        """Return the members that have lately sent such a request, and no heartbeat since then."""
+        since_ms = self._clock.mono_ms() - REPEAT_MS_MAX
+        return [
+            self._identities[tag]
+            for tag, at_ms in self._not_upgraded_ms.items()
+            if at_ms >= since_ms and (tag not in self._seen or self._seen[tag].at_mono_ns < at_ms * 10**6)
+        ]
 
     def expect_low_rate(self, tags: Iterable[bytes]) -> None:
         """Record that the next heartbeats of some live nodes arrive at the low rate."""

@@ -18,7 +18,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, FrameRejected, KeyMissing, NoQuorum, UnsupportedFormat
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import Message, Subscribed
-from meshfold_core.record_codec import check_level
+from meshfold_core.record_codec import RUNNING_LEVEL_MIN, check_level, without_level
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -273,10 +273,11 @@ class PolicySync:
                 or opened.sender.tag not in self._trust.voters_by_tag
             ):
                 raise FrameRejected("member", "a policy from a node that is not a voter")
-            if opened.body.startswith(CONFIRMATION):
-                self._confirm(opened.body)
+            body = without_level(opened.body)
+            if body.startswith(CONFIRMATION):
+                self._confirm(body)
             else:
-                self.take(opened.body)
+                self.take(body)
         except FrameRejected as error:
             refusals.reject(error.reason, message.subject)
             self.voter_list.ask()
@@ -333,7 +334,7 @@ class PolicySync:
     def _follow_level(self) -> None:
         level = self._trust.policy.record.format_level
         check_level(level, f"the mesh {self._me.context.mesh}")
-        self._me.format_level = level
+        self._me.format_level = max(level, RUNNING_LEVEL_MIN)
 
     def _apply(self, record: PolicyRecord) -> None:
         sealing = self._sealing

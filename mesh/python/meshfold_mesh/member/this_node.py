@@ -7,7 +7,7 @@ from weakref import WeakSet
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
-from meshfold_core.record_codec import FIRST_LEVEL
+from meshfold_core.record_codec import RUNNING_LEVEL_MIN
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.base.shutdown import Shutdown
 from meshfold_mesh.member.budgets import Budgets
@@ -64,7 +64,7 @@ class ThisNode:
         self.start_record: StartRecord | None = None
         #: record of the newest wrapping key; empty until the first key is replaced
         self.wrap_record = b""
-        self._format_level: int = FIRST_LEVEL
+        self._format_level: int = RUNNING_LEVEL_MIN
         self._graphs: WeakSet[Graph] = WeakSet()
         self.apply_format_level(graph)
 

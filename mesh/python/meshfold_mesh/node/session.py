@@ -27,6 +27,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.base.shutdown import Running
+from meshfold_mesh.base.state_version import upgrade_state_version
 from meshfold_mesh.base.unawaited_errors import log_unawaited_errors
 from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.live import Bridge, Publisher, Subscriber
@@ -645,6 +646,7 @@ class Session:
         persistent = self._is_persistent()
         await self.policy_sync.restore(persistent=persistent)
         if persistent:
+            upgrade_state_version(me.context.state_dir)
             diagnostics.audit.open(me.store.restart_state.folder)
             diagnostics.audit.record(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
             diagnostics.audit.start(stages.state.child("audit log"))

@@ -35,7 +35,6 @@ def open_standalone(folder: Path, settings: NodeSettings) -> Node:
     lock = FolderLock(folder, "gateway")
     lock.acquire()
     try:
-        Format.STATE_FOLDER.check_folder(folder)
         Format.STATE_FOLDER.mark_folder(folder)
         authority = AuthorityFolder.open_or_found(folder, now_ms)
         # It runs only in `meshfold up`.

@@ -83,6 +83,7 @@ _LISTED_KINDS: Final = frozenset(
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,
         ProblemKind.BUDGET,
+        ProblemKind.VERSIONS,
     )
 )
 

@@ -223,12 +223,13 @@ class ResponseMessage(msgspec.Struct, array_like=True, frozen=True, omit_default
         return cls(error=ErrorRecord.of(error))
 
 
+#: A node of level 3 decodes none of them, and none of its own is decoded, so it is as if offline.
 _CODECS: Final[dict[type, VersionedCodec[Any]]] = {
-    Heartbeat: Codec("message.heartbeat", Heartbeat),
-    Credit: Codec("message.credit", Credit),
-    Query: Codec("message.query", Query, "trimmed"),
-    Write: Codec("message.write", Write),
-    ResponseMessage: Codec("message.response", ResponseMessage, "trimmed"),
+    Heartbeat: Codec("message.heartbeat", Heartbeat, since=4),
+    Credit: Codec("message.credit", Credit, since=4),
+    Query: Codec("message.query", Query, "trimmed", since=4),
+    Write: Codec("message.write", Write, since=4),
+    ResponseMessage: Codec("message.response", ResponseMessage, "trimmed", since=4),
 }
 
 

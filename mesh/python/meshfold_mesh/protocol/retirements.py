@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_core.record_codec import EarlierShape, VersionedCodec
+from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_mesh.protocol.producer_groups import GROUPS_MAX
 
@@ -48,9 +48,7 @@ class Retirements(_RetirementsV3):
     confirmed: Annotated[list[bytes], msgspec.Meta(max_length=RETIRED_MAX)] = []
 
 
-RETIREMENTS: Final = VersionedCodec(
-    "log.retirements", Retirements, since=4, earlier=[EarlierShape(3, _RetirementsV3)]
-)
+RETIREMENTS: Final = Codec("log.retirements", Retirements, since=4, earlier=[EarlierShape(3, _RetirementsV3)])
 
 
 def complete_until_ns(hlc: int, stored_ns: int) -> int:

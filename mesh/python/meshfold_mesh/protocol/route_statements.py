@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import EarlierShape, VersionedCodec
+from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_mesh.protocol.access import Access, OnRoutes, RunsLinks
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
 from meshfold_mesh.protocol.store import EXPIRED_WRITERS_MAX
@@ -70,7 +70,7 @@ class RouteStatement(_RouteStatementV3, frozen=True):
     is_recomputing: bool = False
 
 
-ROUTE_STATEMENT: Final = VersionedCodec(
+ROUTE_STATEMENT: Final = Codec(
     "log.route_statement", RouteStatement, since=4, earlier=[EarlierShape(3, _RouteStatementV3)]
 )
 

@@ -26,6 +26,7 @@ from meshfold_core.errors import (
 from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import PART_SUFFIX, Message
+from meshfold_core.record_codec import RUNNING_LEVEL_MIN, split_level
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.introduced import IdentityEnvelope, introduce
 from meshfold_mesh.member.refusals import Refusals
@@ -178,7 +179,12 @@ class RequestListener(Generic[Request]):
         self._begin(opened.sender, request, message, seal)
 
     def _decode(self, sender: Identity, body: bytes) -> Request:
-        request = decode(body, self._record)
+        try:
+            request = decode(body, self._record)
+        except FrameRejected:
+            if split_level(body)[0] < RUNNING_LEVEL_MIN:
+                self._trust.directory.heard_level_3(sender.tag)
+            raise
         if request.wrap:
             # This node may not know the sender's newest wrapping key, and the sender could not decrypt a
             # response for an older one.

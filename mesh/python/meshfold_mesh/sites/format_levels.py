@@ -56,7 +56,7 @@ class SiteLevels:
         return self._own
 
     async def _poll(self, link: SiteLink) -> None:
-        while link.format_level < NEWEST_LEVEL:
+        while link.their_level is None or link.format_level < NEWEST_LEVEL:
             if not link.end.present:
                 await asyncio.sleep(RETRY_S)
                 continue

@@ -16,7 +16,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_core.record_codec import FIRST_LEVEL
+from meshfold_core.record_codec import RUNNING_LEVEL_MIN
 from meshfold_core.schema import Schema
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.enrolment.link_grants import carried, carries, selects
@@ -94,7 +94,7 @@ class SiteLink:
         #: the name that the remote site uses for this site
         self.our_name = site.our_name
         #: the newest format level that the remote site has announced in this run
-        self.their_level: int = FIRST_LEVEL
+        self.their_level: int | None = None
         self.table = link.table
         self.settings = LinkSettings.of(link, site)
         self.journal = journal
@@ -163,7 +163,7 @@ class SiteLink:
     @property
     def format_level(self) -> int:
         """The format level of the records for the remote site."""
-        return min(self._parts.me.format_level, self.their_level)
+        return min(self._parts.me.format_level, self.their_level or RUNNING_LEVEL_MIN)
 
     @property
     def silent_s(self) -> float:

@@ -54,4 +54,5 @@ class Packet(NamedTuple):
     content: Segment | Ping | None
 
 
-PACKET: Final = Codec("link.packet", Packet)
+#: A site of level 3 decodes no packet, and none of its own is decoded, so it is as if offline.
+PACKET: Final = Codec("link.packet", Packet, since=4)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import RUNNING_LEVEL_MIN, split_level
 from meshfold_mesh.sites.journal import LinkTotals
 from meshfold_mesh.sites.liveness import CALL_INTERVALS_MAX, Liveness
 from meshfold_mesh.sites.messages import MESSAGES, BundleFragment, Message, RpcFragment
@@ -19,8 +20,10 @@ from meshfold_mesh.sites.peer_clock import PeerClock
 from meshfold_mesh.sites.stream import ACKNOWLEDGE_MS, InboundStream, OutboundStream
 from meshfold_security.tunnel import KNOCK, Tunnel, is_handshake
 
-__all__ = ("PeerConnection",)
+__all__ = ("VERSION", "PeerConnection")
 
+#: The subject of the problem that the peer has not been upgraded.
+VERSION: Final = "version"
 #: The minimum intervals between handshakes that an unauthenticated party on the path can trigger.
 KNOCK_INTERVALS: Final = 2
 #: After this many such handshakes in one conversation, another one also needs an unanswered probe.
@@ -130,8 +133,14 @@ class PeerConnection:
     def _take(self, message: bytes, now: Now) -> list[Message]:
         counter, body = self._tunnel.open(message)
         self._follow_conversation()
-        acknowledgement, lagging, content = PACKET.decode_untrusted(body)
         totals = self._totals
+        if split_level(body)[0] < RUNNING_LEVEL_MIN:
+            totals.problems[VERSION] = (
+                "the other site runs Meshfold 0.4, and counts as offline until it is upgraded"
+            )
+            raise FrameRejected("version", "a packet of format level 3")
+        acknowledgement, lagging, content = PACKET.decode_untrusted(body)
+        totals.problems.pop(VERSION, None)
         totals.sender_lagging = lagging
         totals.received_bytes += len(message)
         totals.heard_ms = now.wall_ms

@@ -28,6 +28,7 @@ from meshfold_mesh.sites.messages import (
     Offer,
     events_of,
 )
+from meshfold_mesh.sites.peer_connection import VERSION
 from meshfold_security import Header
 from meshfold_security.tunnel import check_statement, link_id
 
@@ -128,7 +129,9 @@ def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkRep
     budget = settings.rules.budget or totals.their_budget
     limit_s = SILENT_INTERVALS * settings.rules.interval_s
     state: LinkState
-    if not totals.heard_ms:
+    if VERSION in totals.problems:
+        state = "blocked"
+    elif not totals.heard_ms:
         state = "waiting"
     elif totals.offline:
         state = "offline"

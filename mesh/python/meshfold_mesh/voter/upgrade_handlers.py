@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError
-from meshfold_core.record_codec import FIRST_LEVEL, NEWEST_LEVEL, Codec
+from meshfold_core.record_codec import FIRST_LEVEL, NEWEST_LEVEL, RUNNING_LEVEL_MIN, Codec
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -63,11 +63,24 @@ class UpgradeHandlers:
         """Log the announcements that have changed, if this voter leads. A rollback lowers a level."""
         if not self._control.leads:
             return
+        if self._control.policy_store.record.format_level < RUNNING_LEVEL_MIN:
+            await self._complete_offline_upgrade()
         directory = self._trust.directory
         await self._save(self._me.identity.tag.hex(), NEWEST_LEVEL)
         async for tag in self._heard.due():
             if directory.alive(tag) and (heartbeat := directory.last(tag)) is not None:
                 await self._save(tag.hex(), heartbeat.newest_level)
+
+    async def _complete_offline_upgrade(self) -> None:
+        """Convert what only a majority can change. The level comes last, so a new leader repeats the rest."""
+        epochs = self._control.policy_store.record.epochs
+        await list_shreddable_routes(self._control.rules, epochs, self._me.name, self._me.clock.now_ms())
+        await self._raise_level(RUNNING_LEVEL_MIN)
+
+    async def _raise_level(self, level: int) -> None:
+        store = self._control.policy_store
+        await store.change(lambda record: replace(record, format_level=level))
+        await store.publish()
 
     def _saved(self, key: str) -> int:
         saved = self._control.log.state.values.get(LEVELS + key)
@@ -135,12 +148,7 @@ class UpgradeHandlers:
         status = await self._status(request.newest)
         if status.level < status.target:
             self._require_ready(status, force=request.force)
-            await store.change(lambda record: replace(record, format_level=status.target))
-            await store.publish()
-        # After the level, because an earlier release cannot read these rules. A repeated call completes it.
-        await list_shreddable_routes(
-            self._control.rules, store.record.epochs, sender.name, self._me.clock.now_ms()
-        )
+            await self._raise_level(status.target)
         return SignedChange(structs.replace(status, level=store.record.format_level), store.record.encode())
 
     def _require_ready(self, status: UpgradeStatus, *, force: bool) -> None:

@@ -33,7 +33,7 @@ SUMMARIES: Final = {
     "store": "Show, limit and back up the storage of durable routes.",
     "voter": "Add, remove, back up and restore voters.",
     "control": "Show leaders, and the keys in the control log.",
-    "upgrade": "Follow and finish an upgrade of Meshfold.",
+    "upgrade": "Upgrade a mesh to a new release of Meshfold.",
     "version": "Print the versions of Meshfold and NATS.",
     "completion": "Print the completion script for a shell.",
 }

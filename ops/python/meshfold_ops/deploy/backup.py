@@ -9,6 +9,7 @@ from pathlib import Path
 
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.files import write_private
+from meshfold_mesh.base.state_version import upgrade_state_version
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import RootLock
 from meshfold_mesh.member.enrolment.backup_file import Backup
@@ -41,6 +42,7 @@ def restore_backup(
                 (fresh / parent).mkdir(mode=0o700, exist_ok=True)
             write_private(fresh / name, content)
         (fresh / "authority" / "invites").mkdir(mode=0o700, exist_ok=True)
+        upgrade_state_version(fresh)
         context = replace(Context.load(fresh / "context.json"), pid=0)
         context.save(link=False)
         rebuilt = rebuild(

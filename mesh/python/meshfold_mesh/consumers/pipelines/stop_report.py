@@ -15,7 +15,6 @@ from meshfold_mesh.consumers.pipelines.lookback import holds_events
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.durable.entry import STOP_LEVEL
 
 __all__ = ("plan_stop_report",)
 
@@ -27,7 +26,7 @@ def plan_stop_report(
     me = context.me
     task = state.task
     spec = state.spec
-    is_last_run = me.shutdown.has_begun and checkpoints.is_local and me.format_level >= STOP_LEVEL
+    is_last_run = me.shutdown.has_begun and checkpoints.is_local
     has_other_input = not spec.inputs or spec.live_inputs or spec.remote_ports
     is_busy = task.has_workers or task.has_work() or task.is_paused() or state.rewind or state.backfill
     if task.progress is None or not is_last_run or has_other_input or is_busy or not inputs.has_read_own_rows:

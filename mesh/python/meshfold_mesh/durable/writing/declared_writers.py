@@ -24,8 +24,6 @@ __all__ = ("HOLD_S", "DeclaredWriters")
 
 #: Seconds for which results wait for the first event of a writer that is online.
 HOLD_S: Final = 60
-#: The first format level at which readers know these reports.
-LEVEL: Final = 4
 #: Beyond so many writers, the oldest is forgotten. A node has fewer at a time.
 WRITERS_MAX: Final = 2048
 
@@ -37,7 +35,7 @@ class _Declaration(msgspec.Struct, array_like=True):
     state: Literal["counting", "ending", "ended"] = "counting"
 
 
-_DECLARATIONS: Final = VersionedCodec("outbox.declarations", dict[int, _Declaration], since=LEVEL)
+_DECLARATIONS: Final = VersionedCodec("outbox.declarations", dict[int, _Declaration], since=4)
 
 
 class DeclaredWriters:
@@ -90,8 +88,6 @@ class DeclaredWriters:
                 known.state = "counting"
                 self.schedules[source] = ReportSchedule(self._now())
                 self._save()
-            return None
-        if self._me.format_level < LEVEL:
             return None
         if len(self._saved) >= WRITERS_MAX:
             self.forget([next(iter(self._saved))])

@@ -13,8 +13,6 @@ __all__ = ("Outage", "outage_reports")
 
 #: So many outages with long keys fit into a frame.
 REPORT_OUTAGES_MAX: Final = 1024
-#: The format level that introduced outages.
-OUTAGES_LEVEL: Final = 4
 
 
 class Outage(msgspec.Struct, array_like=True, frozen=True):
@@ -35,10 +33,8 @@ class Outage(msgspec.Struct, array_like=True, frozen=True):
         )
 
 
-def outage_reports(outages: Sequence[Outage], format_level: int) -> Iterator[bytes]:
-    """Yield the progress reports that state some outages, unless the mesh has nodes that cannot read them."""
-    if format_level < OUTAGES_LEVEL:
-        return
+def outage_reports(outages: Sequence[Outage]) -> Iterator[bytes]:
+    """Yield the progress reports that state some outages."""
     for start in range(0, len(outages), REPORT_OUTAGES_MAX):
         report = Report()
         for own in outages[start : start + REPORT_OUTAGES_MAX]:

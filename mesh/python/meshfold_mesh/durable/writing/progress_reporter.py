@@ -25,7 +25,6 @@ from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.route import UNBOUNDED_NS
 from meshfold_mesh.durable.disk.committer import Committer
 from meshfold_mesh.durable.disk.write_ahead_log import Row
-from meshfold_mesh.durable.entry import STOP_LEVEL
 from meshfold_mesh.durable.writing.clock_steps import SMALL_STEP_NS, ClockSteps
 from meshfold_mesh.durable.writing.declared_writers import DeclaredWriters
 from meshfold_mesh.durable.writing.downtimes import Downtimes
@@ -356,7 +355,7 @@ class ProgressReporter:
 
     def _report(self, lags: dict[int, float]) -> Report:
         self._check_clock(self._writer.staged)
-        for content in outage_reports(self.downtimes.take(), self._me.format_level):
+        for content in outage_reports(self.downtimes.take()):
             self._writer.add_report(content)
         report = Report()
         if offline_max_ms := self._me.reporting.offline_max_ms:
@@ -385,10 +384,7 @@ class ProgressReporter:
             return
         report = self._report(self._lags())
         content = (report if self._me.reporting.offline_max_ms else report.stopped()).encode()
-        if self._me.format_level >= STOP_LEVEL:
-            writer.add_stop_report(content)
-        else:
-            writer.add_report(content)
+        writer.add_stop_report(content)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
                 await outbox.until(

@@ -16,6 +16,7 @@ import msgspec
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_core.formats import Format
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.base.state_version import check_state_version
 from meshfold_mesh.member.enrolment.authority_folder import BACKUP_KEY, AuthorityFolder, RootLock
 from meshfold_security import Authority, unseal_secret
 from meshfold_security.backup import SealedBackup
@@ -57,7 +58,7 @@ def create_backup(folder: Path, now_ms: int) -> bytes:
     :raises UnsupportedFormat: if a newer version has written the folder
     :raises OSError: if a file cannot be read
     """
-    Format.STATE_FOLDER.check_folder(folder)
+    check_state_version(folder)
     if not (folder / "authority").is_dir() or not (folder / "voter").is_dir():
         raise ConfigError(
             f"{folder} has no control log", fix="name the folder of a voter that has run", item="--state-dir"

@@ -23,9 +23,9 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import ConfigError, FrameRejected
-from meshfold_core.formats import Format
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import write_private
+from meshfold_mesh.base.state_version import check_state_version
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold_mesh.member.enrolment.enrolment import Enrolment, Predecessors
@@ -93,7 +93,7 @@ class MemberFolder:
 
         :raises ConfigError: if none has, or a file cannot be used
         """
-        Format.STATE_FOLDER.check_folder(path)
+        check_state_version(path)
         try:
             file = MEMBER_FILE.decode((path / "member.json").read_bytes())
         except FileNotFoundError:

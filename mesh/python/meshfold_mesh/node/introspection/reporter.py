@@ -8,6 +8,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cached_property, partial
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
@@ -365,7 +366,12 @@ class Reporter:
 
     def _member_problems(self) -> Iterator[Problem]:
         trust = self._trust
-        for member in self._voter.silent_members():
+        silent = {member.tag: member for member in self._voter.silent_members()}
+        for member in filterfalse(trust.is_retired, trust.directory.not_upgraded()):
+            severity: Severity = "error" if silent.pop(member.tag, None) else "warning"
+            text = f"{member.name} runs Meshfold 0.4, so it counts as offline"
+            yield Problem(ProblemKind.VERSIONS, member.name, "", text, "upgrade it", severity)
+        for member in silent.values():
             name = member.name
             if failure := trust.directory.failure(member.tag):
                 text = f"{name} has failed and stopped: {failure}"

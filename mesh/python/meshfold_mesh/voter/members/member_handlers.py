@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError
-from meshfold_mesh.durable.entry import STOP_LEVEL
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.enrolment.local_enrolment import is_operator
 from meshfold_mesh.member.this_node import ThisNode
@@ -140,7 +139,7 @@ class MemberHandlers:
         if request.nothing_unsent:
             # Only now, because it must not apply to a node that can still record.
             await self._control.members.confirm_nothing_unsent(identity)
-        gaps = await self._find_gaps(identity) if self._me.format_level >= STOP_LEVEL else None
+        gaps = await self._find_gaps(identity)
         await self._expected.forget(identity)
         record = store.record
         tokens = self._control.invites.open_for(identity.name, self._me.clock.now_ms())

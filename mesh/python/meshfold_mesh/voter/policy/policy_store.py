@@ -27,7 +27,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.control_log import Versioned
-from meshfold_core.record_codec import NEWEST_LEVEL
+from meshfold_core.record_codec import NEWEST_LEVEL, with_level
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.policy_sync import PolicySync
@@ -710,7 +710,7 @@ class PolicyStore:
         subject = self._connection.subjects.policy(me.identity.tag, is_low_rate=is_low_rate)
         frame = self._sealer.seal_members(
             FrameKind.POLICY,
-            raw,
+            with_level(raw),
             hlc=me.clock.stamp(),
             policy_epoch=self._trust.policy_epoch,
             subject=subject,

@@ -1,7 +1,7 @@
 """Encrypts Raft messages on the secure channels between voters, without signatures or key exchanges.
 
-A voter uses a channel after its peer has responded to the query `raft_channel`. Until then, and with a
-version that does not know this query, messages are sent in boxes.
+A voter uses a channel after its peer has responded to the query `raft_channel`. Until then, messages are
+sent in boxes.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import FrameRejected, MeshfoldError, TransportClosed
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import Message
+from meshfold_core.record_codec import with_level, without_level
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.member.refusals import Refusals
@@ -148,7 +149,7 @@ class RaftTransport:
             message = self._waiting.popleft()
             subject = self._connection.subjects.raft(self._group, message.to.tag)
             try:
-                frame = self._channels.seal(message.to, message.data, subject)
+                frame = self._channels.seal(message.to, with_level(message.data), subject)
                 await self._connection.transport.publish(subject, frame)
             except TransportClosed:
                 self.lost["closed"] += 1
@@ -182,12 +183,13 @@ class RaftTransport:
 
     def _open(self, voter: Identity, message: Message) -> bytes | None:
         if message.data.startswith(REQUEST):
-            return self._channels.open(voter, message)
+            body = self._channels.open(voter, message)
+            return None if body is None else without_level(body)
         opened = self._sealing.open_message(message.data, message.subject)
         if opened.sender.tag != voter.tag:
             raise FrameRejected("member", "a frame with the identity of another node")
         self._channels.forget(voter, unless=opened.header.incarnation)
-        return opened.body
+        return without_level(opened.body)
 
     def _sender_of(self, data: bytes) -> Identity:
         """Return the voter that a message names as its sender. Other senders are rejected before decryption.

@@ -156,7 +156,7 @@ class RetirementWriter:
         retired = ledger.usage(address).retired
         if due := {tag: retired[tag][0] for tag, due_ms in _schedule(retired).items() if due_ms <= now_ms}:
             content = self._content(address, due, retired)
-            encoded = RETIREMENTS.encode(content, self._me.format_level)
+            encoded = RETIREMENTS.encode(content)
             await self._entries.store(ledger, address, RETIREMENT_SEQ, encoded)
             # The usage is saved when the entry has been counted.
             retired |= {tag: (retired[tag][0], now_ms) for tag in content.times_ns}

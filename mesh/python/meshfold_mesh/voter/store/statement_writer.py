@@ -13,7 +13,6 @@ import hashlib
 from collections.abc import Callable
 from typing import Final
 
-from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_mesh.durable.entry import STATEMENT_SEQ
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.this_node import ThisNode
@@ -104,9 +103,7 @@ class StatementWriter:
         is_empty = not (statement.supersessions or statement.writers or statement.is_recomputing)
         if is_empty and last is None:
             return False
-        # A site that has not been upgraded can still read the statement at the end of a rewind.
-        level = self._me.format_level if statement.is_recomputing else FIRST_LEVEL
-        content = ROUTE_STATEMENT.encode(statement, level)
+        content = ROUTE_STATEMENT.encode(statement)
         is_repeated = is_sent and not is_empty
         digest = hashlib.sha256(content + self._me.identity.tag * is_repeated).digest()[:8]
         if last is not None and last.digest == digest:

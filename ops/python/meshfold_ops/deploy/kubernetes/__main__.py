@@ -16,6 +16,7 @@ from typing import Final, NoReturn
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
+from meshfold_mesh.base.files import as_config_error
 from meshfold_ops.deploy.kubernetes.api import update_secret
 from meshfold_ops.deploy.kubernetes.certificates import create_ca, issue_certificate
 from meshfold_ops.deploy.kubernetes.controller import Controller
@@ -26,6 +27,7 @@ from meshfold_ops.deploy.kubernetes.probes import require_voter
 from meshfold_ops.deploy.kubernetes.reloader import Reloader
 from meshfold_ops.deploy.kubernetes.store_guard import check_store, require_cluster
 from meshfold_ops.deploy.kubernetes.worker import join_worker
+from meshfold_ops.deploy.offline_upgrade import has_data, plan_upgrade, run_upgrade
 
 __all__ = ()
 
@@ -87,6 +89,15 @@ def _certificate(mode: str, ca_secret: str, tls_secret: str, *hosts: str) -> Non
     _retry(partial(issue_certificate, ca_secret, tls_secret, *hosts), HOOK_S)
 
 
+def _upgrade(folder: str) -> None:
+    def upgrade() -> None:
+        with as_config_error("upgrade"):
+            plan = plan_upgrade([Path(folder)] if has_data(Path(folder)) else [])
+            run_upgrade(plan, lambda step: log.info("copying %s to %s", step.path, step.backup))
+
+    _retry(upgrade)
+
+
 def _check_store(volume: str, replicas: str) -> None:
     server = Path(volume), os.environ["POD_NAME"], int(replicas)
     try:
@@ -123,6 +134,7 @@ _ROLES: Final[dict[str, Callable[..., None]]] = {
     "mesh-secrets": _mesh_secrets,
     "passphrase": _passphrase,
     "certificate": _certificate,
+    "upgrade": _upgrade,
     "check-store": _check_store,
     "reload": _reload,
     "prepare": _prepare,
