@@ -64,6 +64,7 @@ nav:
           - guide/consuming.md
           - guide/pipelines.md
           - guide/stages.md
+          - guide/failover.md
       - Send and receive:
           - guide/durable.md
           - guide/fleets.md
@@ -73,13 +74,9 @@ nav:
           - guide/control.md
           - guide/queues.md
           - guide/large-payloads.md
-      - Scale and upgrade:
-          - guide/failover.md
-          - guide/elections.md
       - Connect other systems:
           - guide/gateway-options.md
           - guide/connectors.md
-          - guide/sensors.md
           - recipes/devices.md
           - recipes/connectors.md
           - guide/web.md
@@ -135,7 +132,6 @@ nav:
       - reference/simulation.md
       - reference/lazy-payloads.md
       - reference/remote-calls.md
-      - reference/write-requests.md
       - reference/connectors.md
       - reference/messages.md
       - reference/http-api.md
@@ -182,8 +178,6 @@ nav:
       - guide/actors.md
       - guide/templates.md
       - guide/network-files.md
-      - guide/networks-on-nodes.md
-      - guide/byte-streams.md
       - guide/packs.md
       - recipes/actors.md
       - reference/actors.md

@@ -21,7 +21,7 @@ from ops.tests.support.packing import network_source
 
 pytestmark = pytest.mark.slow
 
-DOCS = Path(__file__).parents[3] / "docs"
+GUIDE = Path(__file__).parents[3] / "docs/guide/network-files.md"
 HEAD = 'format = "meshfold-network/1"\nname = "desk"\n'
 Command = Callable[..., str]
 
@@ -45,8 +45,9 @@ def meshfold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
     return command
 
 
-def from_guide(page: str) -> str:
-    text = (DOCS / "guide" / page).read_text()
+def from_guide(heading: str) -> str:
+    """Save the first network after a heading of the guide, and return the text from there on."""
+    text = GUIDE.read_text().split(f"# {heading}\n")[1]
     Path("kiln.toml").write_text(re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0])
     return text
 
@@ -69,7 +70,7 @@ def running(line: str) -> Iterator[Any]:
 
 @pytest.mark.covers("R32")
 def test_the_file_of_the_guide_runs_and_is_drawn_as_shown(meshfold: Command) -> None:
-    page = from_guide("network-files.md")
+    page = from_guide("Network files")
     for line in ("network check kiln.toml", "network run kiln.toml --once"):
         assert f"$ meshfold {line}\n{meshfold(line)}$" in page
     assert f"```mermaid\n{meshfold('network show kiln.toml --as mermaid')}```" in page
@@ -199,7 +200,7 @@ def test_an_actor_that_crashes_the_process_is_named(tmp_path: Path) -> None:
 def test_the_network_of_the_guide_runs_on_two_nodes_and_is_watched(
     meshfold: Command, mesh: LocalMesh
 ) -> None:
-    from_guide("networks-on-nodes.md")
+    from_guide("Run it on several nodes")
     with mesh.node("hub"):
         assert "OWN" in meshfold("network run kiln.toml --node gateway", 3)
         meshfold("grant issue gateway kiln/clock/> --action OWN")
