@@ -19,15 +19,6 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// The difference between both sides of the equation. Always 0.
-    pub fn unexplained(&self) -> i128 {
-        let dropped: u64 = self.dropped.iter().sum();
-        i128::from(self.offered)
-            - i128::from(self.delivered)
-            - i128::from(dropped)
-            - i128::from(self.pending)
-    }
-
     /// Count pending events as dropped.
     pub fn drop_pending(&mut self, reason: DropReason, count: u64) {
         self.pending -= count;
@@ -80,11 +71,6 @@ impl Ledger {
         for (_, row) in &mut self.rows {
             row.drop_pending(reason, row.pending);
         }
-    }
-
-    /// All rows.
-    pub fn rows(&self) -> &[((Tag, Tag), Counters)] {
-        &self.rows
     }
 
     /// The sum of all rows.

@@ -523,11 +523,6 @@ impl Engine {
         self.by_tag.get(&tag).copied()
     }
 
-    /// Return the tag of a route.
-    pub fn tag(&self, route: usize) -> Tag {
-        self.routes[route].tag
-    }
-
     /// Return how many events were numbered on a route in this incarnation.
     pub fn published(&self, route: usize) -> u64 {
         self.routes[route].next_seq - 1
@@ -536,11 +531,6 @@ impl Engine {
     /// Return the newest retained event.
     pub fn latest(&self, route: usize) -> Option<&Arc<Event>> {
         self.routes[route].history.back()
-    }
-
-    /// Return the retained events of a route, oldest first.
-    pub fn history(&self, route: usize) -> Vec<Arc<Event>> {
-        self.routes[route].history.iter().cloned().collect()
     }
 
     /// Return a retained event.

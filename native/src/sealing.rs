@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use meshfold_security as inner;
-use meshfold_security::{FrameError, HEADER_BYTES, Limits, SIGNATURE_BYTES, TAG_BYTES};
+use meshfold_security::{FrameError, HEADER_BYTES, Limits, TAG_BYTES};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -124,32 +124,8 @@ pub(crate) struct EventFrame {
     payload_len: usize,
 }
 
-impl EventFrame {
-    fn part<'py>(&self, py: Python<'py>, from: usize, to: usize) -> Bound<'py, PyBytes> {
-        let whole = self.whole.as_bytes(py);
-        PyBytes::new(py, whole.get(from..to.min(whole.len())).unwrap_or_default())
-    }
-
-    fn payload_at(&self) -> usize {
-        HEADER_BYTES + self.meta_len
-    }
-}
-
 #[pymethods]
 impl EventFrame {
-    /// The header of 96 bytes, which the broker can read.
-    #[getter]
-    fn raw_header<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
-        self.part(py, 0, HEADER_BYTES)
-    }
-
-    /// The signature of 64 bytes. Empty if the frame is not signed.
-    #[getter]
-    fn signature<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
-        let at = self.payload_at() + self.payload_len;
-        self.part(py, at, at + SIGNATURE_BYTES)
-    }
-
     /// Return the complete frame, for the payload subject (class d).
     fn whole(&self, py: Python<'_>) -> Py<PyBytes> {
         self.whole.clone_ref(py)
@@ -157,7 +133,10 @@ impl EventFrame {
 
     /// Return the frame with the digest of the payload in place of the payload, for the metadata subject (class m).
     fn meta_only<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
-        let (head, rest) = self.whole.as_bytes(py).split_at(self.payload_at());
+        let (head, rest) = self
+            .whole
+            .as_bytes(py)
+            .split_at(HEADER_BYTES + self.meta_len);
         let (payload, signature) = rest.split_at(self.payload_len);
         let digest = inner::sha256(payload);
         let digest: &[u8] = if payload.is_empty() { &[] } else { &digest };

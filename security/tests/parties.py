@@ -224,4 +224,4 @@ class Mesh:
         one = KeyRotation(
             node, vector[-1], self.clock.ms + in_ms, self.book.policy.epoch, kc, above=vector[:-1]
         )
-        self.epochs = self.epochs.with_rotation(one, self.clock.ms)
+        self.epochs = self.epochs.with_rotations([one], self.clock.ms)

@@ -62,7 +62,7 @@ class Past:
         kc = mesh.tree.commitments(node, vector)
         rotation = KeyRotation(node, vector[-1], mesh.clock.ms, policy_epoch, kc, above=vector[:-1])
         self.rotations.append(rotation)
-        mesh.epochs = mesh.epochs.with_rotation(rotation, mesh.clock.ms)
+        mesh.epochs = mesh.epochs.with_rotations([rotation], mesh.clock.ms)
         for party in (mesh.edge, mesh.hub):
             party.keyring.set_epochs(mesh.epochs, 1, mesh.clock.ms)
             party.fetch_keys()

@@ -96,7 +96,7 @@ def test_raising_a_node_sets_those_below_to_zero() -> None:
     epochs = Epochs()
     for path in (SECRET.tokens, SECRET.tokens, FAMILY, SECRET.tokens, ()):
         node, vector = epochs.next_of(path)
-        epochs = epochs.with_rotation(KeyRotation(node, vector[-1], NOW_MS, 0, above=vector[:-1]), NOW_MS)
+        epochs = epochs.with_rotations([KeyRotation(node, vector[-1], NOW_MS, 0, above=vector[:-1])], NOW_MS)
     line = [vector for _, vector in epochs.timeline(SECRET.tokens)]
     assert line == [
         ZERO,
@@ -276,7 +276,7 @@ def test_a_rollback_to_an_old_epoch_is_refused(mesh: Mesh) -> None:
 def test_a_subkey_ends_and_the_next_generation_begins(mesh: Mesh) -> None:
     def standing(frame: EventFrame) -> tuple[int, int]:
         mesh.hub.opener.open_events("d", SECRET, frame.whole())
-        header = Header.parse(frame.raw_header)
+        header = Header.parse(frame.whole())
         return header.generation, header.frame_ctr
 
     keys = mesh.edge.keys
@@ -302,7 +302,7 @@ def test_no_nonce_is_used_twice_whatever_is_batched_anew_or_sent_again(mesh: Mes
             install(mesh, mesh.edge)
         address = rng.choice((SECRET, OTHER))
         frame = mesh.edge.seal(address, first_seq=rng.randrange(1, 9), count=rng.randrange(1, 5))
-        header = Header.parse(frame.raw_header)
+        header = Header.parse(frame.whole())
         for counter in (header.frame_ctr, header.frame_ctr + 1):
             use = (address.text, header.incarnation, header.generation, counter)
             assert use not in used, f"step {step}, seed {seed}"
@@ -381,8 +381,8 @@ def shreddable(mesh: Mesh, address: Address, epoch: int) -> None:
     mesh.tree.store.generate_shreddable_keys(address.tokens, epoch)
     vector = (OUTSIDE,) * 6 + (epoch,)
     kc = mesh.tree.outside_commitments(address.tokens, vector)
-    mesh.epochs = mesh.epochs.with_rotation(
-        KeyRotation(address.tokens, epoch, mesh.clock.ms, 0, kc, shreddable=True), mesh.clock.ms
+    mesh.epochs = mesh.epochs.with_rotations(
+        [KeyRotation(address.tokens, epoch, mesh.clock.ms, 0, kc, shreddable=True)], mesh.clock.ms
     )
     install(mesh, mesh.edge, mesh.hub)
 
@@ -478,12 +478,12 @@ def test_epochs_are_bounded_and_forget_what_no_frame_can_name() -> None:
     for number in range(2000):
         node, vector = epochs.next_of(SECRET.tokens)
         now = NOW_MS + number * 1000
-        epochs = epochs.with_rotation(KeyRotation(node, vector[-1], now, 0, above=vector[:-1]), now)
+        epochs = epochs.with_rotations([KeyRotation(node, vector[-1], now, 0, above=vector[:-1])], now)
     assert len(epochs.rotations) < 200
     assert epochs.vector(SECRET.tokens, NOW_MS + 2_000_000)[-1] == 2000
     full = Epochs(tuple(KeyRotation(("read", str(n)), 1, NOW_MS, 0, above=(0, 0)) for n in range(4096)))
     assert (
-        refused_as(lambda: full.with_rotation(KeyRotation(("x",), 1, NOW_MS, 0, above=(0,)), NOW_MS))
+        refused_as(lambda: full.with_rotations([KeyRotation(("x",), 1, NOW_MS, 0, above=(0,))], NOW_MS))
         == "limit"
     )
 
@@ -524,9 +524,9 @@ def test_an_epoch_that_is_not_in_force_any_more_can_still_be_shredded(
     epochs = Epochs()
     now = NOW_MS
     for epoch in range(1, 4):
-        epochs = epochs.with_rotation(outside(1, epoch, now), now)
+        epochs = epochs.with_rotations([outside(1, epoch, now)], now)
         now += 3_600_000
-    epochs = epochs.with_rotation(outside(2, 1, now), now)
+    epochs = epochs.with_rotations([outside(2, 1, now)], now)
     assert [rotation.epoch for rotation in epochs.rotations] == [3, 1]
     for epoch in (2, 1):
         epochs = epochs.with_shredded(outside(1, epoch, NOW_MS))

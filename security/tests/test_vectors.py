@@ -90,7 +90,7 @@ def our_frame(case: dict[str, Any]) -> dict[str, Any]:
     for vector in case["epochs"][1:]:
         depth = max(place for place in range(DEPTH + 1) if vector[place])
         one = KeyRotation(address.tokens[:depth], vector[depth], NOW_MS, 0, above=tuple(vector[:depth]))
-        epochs = epochs.with_rotation(one, NOW_MS)
+        epochs = epochs.with_rotations([one], NOW_MS)
     keyring._epochs = epochs
     keyring.suite = case["suite"]
     for held in case["keys"]:

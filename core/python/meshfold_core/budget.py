@@ -114,10 +114,10 @@ class Budget:
         if not self.allows(party, usage):
             raise self.error(party)
 
-    def has_room(self, party: str, amount: int = 1) -> bool:
-        """Return whether a charge would be accepted, without charging or reporting anything."""
+    def has_room(self, party: str) -> bool:
+        """Return whether a charge of 1 would be accepted, without charging or reporting anything."""
         party = self._policy.party_of(party)
-        return self._usage(party)[0] + amount <= self._allowed(party)
+        return self._usage(party)[0] + 1 <= self._allowed(party)
 
     def try_charge(self, party: str, amount: int = 1) -> bool:
         """Charge a party and return True, or report that it is over its budget and return False."""

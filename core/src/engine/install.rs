@@ -319,11 +319,6 @@ impl Engine {
         }
     }
 
-    /// Restore the state of a node that has the same stages. On an error, nothing has changed.
-    pub fn load(&mut self, id: u32, states: &[impl AsRef<[u8]>]) -> Result<(), BuildError> {
-        self.load_translated(id, &as_pieces(states), &mut Translation::default())
-    }
-
     /// Restore a state that another graph has saved. The layers of each stage may be in several pieces. If the
     /// translation has `missing` payloads afterwards, nothing has changed.
     pub fn load_translated(

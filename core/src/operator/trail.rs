@@ -118,11 +118,6 @@ impl Trail {
         }
     }
 
-    /// Remove all items.
-    pub fn clear(&mut self) {
-        *self = Self::default();
-    }
-
     /// Return how many rows of a chunk must be processed as single items before `slide_over` can process the rest.
     /// After them, every result depends on consecutive events without taints.
     pub(super) fn alone(&self, chunk: &Chunk, size: usize) -> usize {

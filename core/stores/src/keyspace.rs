@@ -133,11 +133,6 @@ impl Keyspace {
         Ok(store)
     }
 
-    /// The path of the file.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Use the database, unless damage was found before.
     fn with<T>(
         &self,

@@ -20,8 +20,6 @@ use crate::record;
 pub use crate::segment::SchemaMark;
 use crate::segment::{self, NAME_BYTES_MAX, Segment};
 
-/// A new file is started when the current one has at least this size.
-pub const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum number of files of a log. A log with more is refused before any of them is opened.
 pub const SEGMENTS_MAX: usize = 65_536;
 /// An append starts a new file only below this number. So a writer that takes over can always start one.
@@ -344,11 +342,6 @@ impl EventLog {
     /// The writer's fencing token. 0 for a reader.
     pub fn token(&self) -> u64 {
         self.writer.as_ref().map_or(0, |writer| writer.lease.token)
-    }
-
-    /// The schema of the events.
-    pub fn schema(&self) -> &SchemaMark {
-        &self.schema
     }
 
     /// Release the lease, and record what was acknowledged. The log can still be read. Idempotent.

@@ -8,8 +8,11 @@ use std::sync::Arc;
 
 use meshfold_core::event::Event;
 use meshfold_stores::error::StoreError;
-use meshfold_stores::log::{EventLog, Mode, SEGMENT_BYTES, SchemaMark};
+use meshfold_stores::log::{EventLog, Mode, SchemaMark};
 use proptest::prelude::*;
+
+/// Large enough that a log stays in one file.
+const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
 
 fn mark(version: u32) -> SchemaMark {
     SchemaMark {

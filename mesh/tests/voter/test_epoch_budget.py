@@ -105,7 +105,7 @@ async def test_a_restore_repairs_a_mesh_whose_leader_has_raised_every_epoch_as_f
         store.tree.store.generate_root_keys(epoch)
         now_ms = thief.admin.now_ms()
         rotation = KeyRotation((), epoch, now_ms, record.policy_epoch, store.tree.commitments((), (epoch,)))
-        return replace(record, epochs=record.epochs.with_rotation(rotation, now_ms))
+        return replace(record, epochs=record.epochs.with_rotations([rotation], now_ms))
 
     async def attempt(make: Callable[[PolicyRecord], PolicyRecord]) -> bool:
         # It signs as often as it likes.

@@ -219,7 +219,7 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
         await ask(voters.nodes[third], following)
     node, vector = record.epochs.next_of(())
     rotation = KeyRotation(node, vector[-1], 1, 0, (bytes(32),) * 3, above=vector[:-1])
-    forged = replace(following, epochs=record.epochs.with_rotation(rotation, 1))
+    forged = replace(following, epochs=record.epochs.with_rotations([rotation], 1))
     for proposed, reason in (
         (replace(following, log_index=record.log_index), "policy"),
         (replace(following, voters=bytes(32)), "member"),

@@ -241,10 +241,6 @@ class Epochs:
         """The size of all rotations in a policy record, in bytes."""
         return sum(rotation.size_bytes for rotation in self.rotations)
 
-    def with_rotation(self, rotation: KeyRotation, now_ms: int) -> Epochs:
-        """Return a copy with one more rotation. Raises the same errors as `with_rotations`."""
-        return self.with_rotations((rotation,), now_ms)
-
     def with_rotations(self, fresh: Sequence[KeyRotation], now_ms: int) -> Epochs:
         """Return a copy with further rotations, and without those that no frame can use any more.
 

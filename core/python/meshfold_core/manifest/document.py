@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -45,7 +45,6 @@ __all__ = (
     "read_manifest",
 )
 
-T = TypeVar("T")
 FORMAT: Final = 1
 DOCUMENT_BYTES_MAX: Final = 64 * 1024 * 1024
 ROUTES_MAX: Final = 200_000

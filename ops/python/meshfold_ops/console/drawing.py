@@ -83,8 +83,7 @@ class _Stage(msgspec.Struct):
     kind: str
     config: dict[str, Any] = msgspec.field(name="with")
     gauges: dict[str, int]
-    #: None from release 0.4, whose inputs are drawn at the first stage
-    inputs: list[str] | None = None
+    inputs: list[str] = []
     outputs: list[str] = []
 
     @property
@@ -254,7 +253,7 @@ class _Graph:
         entering = [
             sum(
                 edge.offered + edge.replayed
-                for route in stage.inputs or ()
+                for route in stage.inputs
                 if (edge := self._take_edge(operator, route))
             )
             for stage in stages
@@ -270,7 +269,7 @@ class _Graph:
         previous = None
         for place, (stage, box) in enumerate(zip(stages, boxes, strict=True)):
             name = self._drawing.add(f"stage {operator.id} {operator.name} {place}", box)
-            for source in filter(None, (previous, *map(self._box_of, stage.inputs or ()))):
+            for source in filter(None, (previous, *map(self._box_of, stage.inputs))):
                 self._drawing.connect(source, name)
             for route in filter(None, (*stage.outputs, operator.sink if stage is stages[-1] else None)):
                 self._drawing.connect(name, self._box_of(route))
@@ -304,8 +303,8 @@ def _shown_stages(operator: OperatorRow) -> list[_Stage]:
     """Return the stages of an operator without the auxiliary ones. There is at least one."""
     shown: list[_Stage] = []
     inputs: list[str] = []
-    for place, stage in enumerate(msgspec.convert(operator.stages, list[_Stage])):
-        inputs += operator.inputs * (place == 0) if stage.inputs is None else stage.inputs
+    for stage in msgspec.convert(operator.stages, list[_Stage]):
+        inputs += stage.inputs
         if stage.kind not in _AUXILIARY:
             shown.append(msgspec.structs.replace(stage, inputs=inputs))
             inputs = []
