@@ -27,7 +27,7 @@ help:
 	echo 'make coverage         run the Python tests of CI, and list what they do not cover'
 	echo 'make mutate           plant 60 random faults in the classes behind the guarantees, and count those that tests catch'
 	echo 'make soak             run more seeds, larger sizes and long runs: chaos, the life test and fuzzing (takes hours)'
-	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, hosts, power, restore, kubernetes, fleet and platforms'
+	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, offline_upgrade, hosts, power, restore, kubernetes, fleet and platforms'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
 	echo 'make test-clients     test the HTTP API with generated clients in TypeScript and Go, and with schemathesis'

@@ -108,6 +108,7 @@ nav:
           - operate/alerts.md
           - operate/backup.md
           - operate/maintenance.md
+          - operate/upgrade-from-0.4.md
           - operate/recovery.md
           - operate/root-key.md
   - Explanations:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Rehearse a release: tools/rehearse.sh [upgrade] [hosts] [power] [restore] [kubernetes] [fleet] [platforms]
+# Rehearse a release: tools/rehearse.sh [upgrade] [offline_upgrade] [hosts] [power] [restore] [kubernetes] [fleet] [platforms]
 #
 # Runs all parts by default. `platforms` consists of `arm`, `macos` and `pythons`. `fleet` consists of `fleet_simulated`, `fleet_processes` and `fleet_kubernetes`.
 # All but `upgrade` need root on Debian, Go and micromamba.
@@ -10,6 +10,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 tests() { CI=true .venv/bin/python -m pytest "$@"; }
 
 part_upgrade() { tests integration/test_rehearse_upgrade.py -m rehearsal; }
+part_offline_upgrade() { tests integration/offline_upgrade -m rehearsal; }
 part_hosts() { tests integration/test_handbook.py -m deploy; }
 part_power() { tests integration/test_handbook.py -m rehearsal -k power_cuts; }
 part_restore() { tests integration/test_handbook.py -m rehearsal -k restores; }
@@ -55,7 +56,7 @@ part_platforms() {
     part_pythons
 }
 
-(($#)) || set -- upgrade hosts power restore kubernetes fleet platforms
+(($#)) || set -- upgrade offline_upgrade hosts power restore kubernetes fleet platforms
 for part; do
     declare -F "part_$part" >/dev/null || { echo "rehearse: there is no part $part; \`make help\` lists them" >&2; exit 2; }
 done
