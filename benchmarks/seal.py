@@ -31,6 +31,7 @@ from meshfold_security import (
     Opener,
     Sealer,
 )
+from meshfold_security.stamps import Stamp, first_stamp
 
 __all__ = ("SEAL_CASES",)
 
@@ -108,8 +109,8 @@ def world() -> World:
     return World(authority, tree, voter, voter_identity, book, parties[0], sealer, opener, reader)
 
 
-def _stamp() -> int:
-    return (time_ns() // 1_000_000) << 16
+def _stamp() -> Stamp:
+    return first_stamp(time_ns() // 1_000_000)
 
 
 def _frame(

@@ -41,6 +41,16 @@ GENERATED = (
 #: gets the `Reply`.
 OWNED_TASKS = ("consensus/python/", "mesh/python/", "connectors/python/", "ops/python/")
 REPLY = "mesh/python/meshfold_mesh/base/reply.py"
+#: The only modules that know the layout of a clock stamp, and of the keys of producers.
+STAMPS = "security/python/meshfold_security/stamps.py"
+PRODUCER_KEYS = "mesh/python/meshfold_mesh/base/producer_keys.py"
+STAMP_USERS = ("security/python/", "mesh/python/")
+#: In these folders, a slice at a multiple of a tag's length takes a key apart, whatever its variable is
+#: called. `entry.py` is the exception, because it parses stored bytes.
+KEY_USERS = tuple(f"mesh/python/meshfold_mesh/{folder}/" for folder in ("consumers", "delivery", "durable"))
+ENTRY_LAYOUT = "mesh/python/meshfold_mesh/durable/entry.py"
+KEY_NAME = re.compile(r"(\b|_)(source|run|producer|producer_key|member|seed)$")
+STAMP_NAME = re.compile(r"(\b|_)(hlc|stamp)(\(\))?$")
 TEXT_SUFFIXES = {
     ".py",
     ".pyi",
@@ -263,6 +273,39 @@ def owned_tasks(root: Path, paths: list[Path]) -> Iterator[str]:
                 yield f"{path}:{node.lineno}: a task needs an owner: use Scope.spawn, or Subtasks"
 
 
+def stamp_layout(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check that only `stamps.py` shifts, masks or scales a clock stamp. mypy allows that for any `int`."""
+    for path, tree in trees(root, [path for path in paths if is_product(path) and path.as_posix() != STAMPS]):
+        for node in ast.walk(tree):
+            match node:
+                case ast.BinOp(left, op, right) | ast.AugAssign(left, op, right):
+                    pass
+                case _:
+                    continue
+            if isinstance(op, ast.Add | ast.Sub) or isinstance(left, ast.Constant):
+                continue
+            is_shift = isinstance(op, ast.LShift | ast.RShift) and ast.unparse(right) == "16"
+            if (is_shift and path.as_posix().startswith(STAMP_USERS)) or STAMP_NAME.search(ast.unparse(left)):
+                yield f"{path}:{node.lineno}: convert a stamp with a function of {STAMPS}"
+
+
+def key_layout(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check that only `producer_keys.py` slices the key of a producer. mypy finds one that is joined."""
+    checked = [path for path in paths if is_product(path) and path.parts[0] == "mesh"]
+    for path, tree in trees(root, [path for path in checked if path.as_posix() != PRODUCER_KEYS]):
+        has_keys = path.as_posix().startswith(KEY_USERS) and path.as_posix() != ENTRY_LAYOUT
+        for node in ast.walk(tree):
+            match node:
+                case ast.Subscript(
+                    value, ast.Slice(ast.Constant(8 | 16)) | ast.Slice(_, ast.Constant(8 | 16))
+                ):
+                    is_digest = ast.unparse(value).endswith("digest()")
+                    if (has_keys and not is_digest) or KEY_NAME.search(ast.unparse(value)):
+                        yield f"{path}:{node.lineno}: take a key apart with a function of {PRODUCER_KEYS}"
+                case _:
+                    pass
+
+
 def tools_named(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that tools/README.md has a row for every tool."""
     told = root / "tools/README.md"
@@ -291,6 +334,8 @@ CHECKS: tuple[Check, ...] = (
     soak_tests,
     abstract,
     owned_tasks,
+    stamp_layout,
+    key_layout,
     tools_named,
 )
 

@@ -22,6 +22,7 @@ from meshfold_security import PolicyRecord, ReplayGuard, StartRecord, voters_has
 from meshfold_security.capability import check_pattern
 from meshfold_security.channel_table import ChannelTable, open_reset
 from meshfold_security.compress import SECTION_BYTES_MAX, unpack
+from meshfold_security.stamps import first_stamp
 from meshfold_security.voter_list import VoterList
 from security.tests.parties import CLUSTER, NOW_MS, SECRET, Mesh, channel_sides
 from security.tests.voter_lists import VoterLists
@@ -87,7 +88,7 @@ def _frame() -> Target:
         return " ".join(words)
 
     box = mesh.edge.sealer.seal_box(
-        FrameKind.QUERY, mesh.hub.identity, b"q", hlc=NOW_MS << 16, policy_epoch=0, subject="q"
+        FrameKind.QUERY, mesh.hub.identity, b"q", hlc=first_stamp(NOW_MS), policy_epoch=0, subject="q"
     )
     return Target("frame", (*seeds, box), run)
 
@@ -228,7 +229,7 @@ def _records() -> Target:
     signed = PolicyRecord(
         CLUSTER, record.voters, 3, 2, record.revoked, mesh.epochs, signatures=(record.sign(voter.keys),)
     ).encode()
-    start = StartRecord.issue(mesh.edge.keys, CLUSTER, b"life-two", b"life-one", NOW_MS << 16).raw
+    start = StartRecord.issue(mesh.edge.keys, CLUSTER, b"life-two", b"life-one", first_stamp(NOW_MS)).raw
     seeds = (signed, start)
 
     def policy(data: bytes) -> None:

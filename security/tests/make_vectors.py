@@ -29,6 +29,7 @@ from meshfold_security.grant import KeySigner
 from meshfold_security.join import JoinAttempt, JoinToken, new_body
 from meshfold_security.seal import SIG_DOMAIN, signed_bytes
 from meshfold_security.secrecy_rules import SecrecyRule
+from meshfold_security.stamps import Stamp, first_stamp
 from security.tests.parties import (
     CLUSTER,
     LIFE_MS,
@@ -218,10 +219,10 @@ def control_cases() -> list[Case]:
     hub = mesh.hub
     members = {str(epoch): key.hex() for epoch, _, key in mesh.tree.store.members()}
     box = edge.sealer.seal_box(
-        FrameKind.QUERY, hub.identity, b"question", hlc=NOW_MS << 16, policy_epoch=0, subject="q.hub"
+        FrameKind.QUERY, hub.identity, b"question", hlc=first_stamp(NOW_MS), policy_epoch=0, subject="q.hub"
     )
     beat = edge.sealer.seal_members(
-        FrameKind.HEARTBEAT, b"beat", hlc=NOW_MS << 16, policy_epoch=0, subject="h.edge"
+        FrameKind.HEARTBEAT, b"beat", hlc=first_stamp(NOW_MS), policy_epoch=0, subject="h.edge"
     )
     common = {
         "sender_pub": edge.keys.node_pub.hex(),
@@ -545,7 +546,7 @@ def voter_list_cases() -> list[Case]:
 def start_cases() -> list[Case]:
     """Return start records."""
     mesh = Mesh()
-    record = StartRecord.issue(mesh.edge.keys, CLUSTER, b"life-two", b"life-one", NOW_MS << 16)
+    record = StartRecord.issue(mesh.edge.keys, CLUSTER, b"life-two", b"life-one", first_stamp(NOW_MS))
     raw = record.raw
     holds = {
         "node_pub": record.node_pub.hex(),
@@ -553,7 +554,7 @@ def start_cases() -> list[Case]:
         "predecessor": b"life-one".hex(),
         "hlc": NOW_MS << 16,
     }
-    itself = StartRecord.issue(mesh.edge.keys, CLUSTER, b"life-one", b"life-one", 1).raw
+    itself = StartRecord.issue(mesh.edge.keys, CLUSTER, b"life-one", b"life-one", Stamp(1)).raw
     return [
         case("a start", raw, holds, cluster=CLUSTER.hex()),
         case("a life after itself", itself, "incarnation", cluster=CLUSTER.hex()),

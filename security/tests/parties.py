@@ -30,6 +30,7 @@ from meshfold_security import (
 )
 from meshfold_security.channel_handshake import ChannelOffer, accept_channel
 from meshfold_security.derived_keys import EnrolKey, WrapSecret
+from meshfold_security.stamps import first_stamp
 
 __all__ = ("CLUSTER", "LIFE_MS", "NOW_MS", "OTHER", "SECRET", "Mesh", "Party", "StillClock", "channel_sides")
 
@@ -196,7 +197,7 @@ class Mesh:
             self.voter.identity,
             party.identity,
             party.grants,
-            hlc=self.clock.ms << 16,
+            hlc=first_stamp(self.clock.ms),
             epochs=self.epochs,
         )
 

@@ -37,6 +37,7 @@ from meshfold_security.epochs import (
 from meshfold_security.frame import Header
 from meshfold_security.identity import SKEW_MS
 from meshfold_security.key_tree import commitment
+from meshfold_security.stamps import Stamp, first_stamp
 from security.tests.hostile import VARIANTS, Row, refused_as
 from security.tests.parties import CLUSTER, NOW_MS, OTHER, SECRET, Mesh, Party
 
@@ -227,7 +228,9 @@ def test_a_packet_that_no_voter_signed_is_refused(mesh: Mesh) -> None:
 def test_a_second_key_for_one_epoch_is_refused(mesh: Mesh) -> None:
     for _ in range(VARIANTS):
         other = KeyTree.generate(CLUSTER)
-        packet = other.packet(mesh.voter.keys, mesh.voter.identity, mesh.hub.identity, mesh.hub.grants, hlc=1)
+        packet = other.packet(
+            mesh.voter.keys, mesh.voter.identity, mesh.hub.identity, mesh.hub.grants, hlc=Stamp(1)
+        )
         held = mesh.hub.keyring.held()
         assert refused_as(lambda p=packet: mesh.hub.keyring.install(p, mesh.voters)) == "commit"  # type: ignore[misc]
         assert mesh.hub.keyring.held() == held
@@ -246,7 +249,7 @@ def test_a_key_that_a_majority_did_not_commit_to_is_refused(mesh: Mesh) -> None:
         mesh.voter.identity,
         mesh.hub.identity,
         mesh.hub.grants,
-        hlc=NOW_MS << 16,
+        hlc=first_stamp(NOW_MS),
         epochs=mesh.epochs,
     )
     assert refused_as(lambda: fresh.install(packet, mesh.voters)) == "commit"
@@ -263,7 +266,9 @@ def test_a_rollback_to_an_old_epoch_is_refused(mesh: Mesh) -> None:
         mesh.clock.ms += OVERLAP_MS + 1
     mesh.edge.keyring._epochs = old
     mesh.edge.keyring.install(
-        mesh.tree.packet(mesh.voter.keys, mesh.voter.identity, mesh.edge.identity, mesh.edge.grants, hlc=0),
+        mesh.tree.packet(
+            mesh.voter.keys, mesh.voter.identity, mesh.edge.identity, mesh.edge.grants, hlc=Stamp(0)
+        ),
         mesh.voters,
     )
     rolled_back = [mesh.edge.seal().whole() for _ in range(VARIANTS)]
@@ -317,7 +322,7 @@ def test_chacha20_poly1305_is_the_other_suite(mesh: Mesh) -> None:
     assert frame[4] == 2
     assert mesh.hub.opener.open_events("d", SECRET, frame).payload == b"the payload"
     beat = mesh.edge.sealer.seal_members(
-        FrameKind.HEARTBEAT, b"b", hlc=NOW_MS << 16, policy_epoch=0, subject="h"
+        FrameKind.HEARTBEAT, b"b", hlc=first_stamp(NOW_MS), policy_epoch=0, subject="h"
     )
     assert mesh.hub.opener.open_members(beat, "h").body == b"b"
     # A frame of the other suite than the mesh's is refused, however well it is sealed.
@@ -344,7 +349,7 @@ def test_a_group_route_is_taken_unsigned_where_it_is_declared_so(mesh: Mesh) -> 
 def test_the_members_key_rotates_with_an_overlap(mesh: Mesh) -> None:
     def beat() -> bytes:
         return mesh.edge.sealer.seal_members(
-            FrameKind.HEARTBEAT, b"beat", hlc=mesh.clock.ms << 16, policy_epoch=0, subject="h"
+            FrameKind.HEARTBEAT, b"beat", hlc=first_stamp(mesh.clock.ms), policy_epoch=0, subject="h"
         )
 
     mesh.tree.store.generate_members_key(1, NOW_MS + 500)

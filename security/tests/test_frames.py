@@ -22,6 +22,7 @@ from meshfold.core.errors import (
 from meshfold.security import Capability, Grant, covers
 from meshfold_core.model.registry import Action, FrameKind
 from meshfold_security import Identity, NodeKeys, Policy, check_ed25519_public, check_x25519_public
+from meshfold_security.stamps import first_stamp
 from security.tests.parties import CLUSTER, NOW_MS, OTHER, SECRET, Mesh
 
 
@@ -95,7 +96,7 @@ def test_a_member_without_own_cannot_publish(mesh: Mesh) -> None:
         count=1,
         meta=b"m",
         payload=b"p",
-        hlc=NOW_MS << 16,
+        hlc=first_stamp(NOW_MS),
         policy_epoch=0,
     )
     assert reason(lambda: mesh.hub.opener.open_events("d", SECRET, forged.whole())) == "role"
@@ -118,7 +119,7 @@ def test_plaintext_needs_a_declaration_on_the_readers_side(mesh: Mesh) -> None:
         count=1,
         meta=b"m",
         payload=b"p",
-        hlc=NOW_MS << 16,
+        hlc=first_stamp(NOW_MS),
         policy_epoch=0,
     )
     assert reason(lambda: mesh.hub.opener.open_events("d", OTHER, frame.whole())) == "flags"
@@ -127,7 +128,12 @@ def test_plaintext_needs_a_declaration_on_the_readers_side(mesh: Mesh) -> None:
 
 def test_a_box_opens_for_its_recipient_on_its_subject_once(mesh: Mesh) -> None:
     box = mesh.edge.sealer.seal_box(
-        FrameKind.QUERY, mesh.hub.identity, b"question", hlc=NOW_MS << 16, policy_epoch=0, subject="q.hub"
+        FrameKind.QUERY,
+        mesh.hub.identity,
+        b"question",
+        hlc=first_stamp(NOW_MS),
+        policy_epoch=0,
+        subject="q.hub",
     )
     assert reason(lambda: mesh.meta.opener.open_box(box, "q.hub")) == "address"
     assert reason(lambda: mesh.hub.opener.open_box(box, "q.other")) == "sig"
@@ -137,7 +143,7 @@ def test_a_box_opens_for_its_recipient_on_its_subject_once(mesh: Mesh) -> None:
 
 def test_members_frames_open_for_members_only(mesh: Mesh) -> None:
     raw = mesh.edge.sealer.seal_members(
-        FrameKind.HEARTBEAT, b"beat", hlc=NOW_MS << 16, policy_epoch=0, subject="h.edge"
+        FrameKind.HEARTBEAT, b"beat", hlc=first_stamp(NOW_MS), policy_epoch=0, subject="h.edge"
     )
     assert mesh.hub.opener.open_members(raw, "h.edge").body == b"beat"
     with pytest.raises(KeyMissing):

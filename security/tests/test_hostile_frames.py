@@ -22,6 +22,7 @@ from meshfold_security import Sealer
 from meshfold_security.compress import SECTION_BYTES_MAX, unpack
 from meshfold_security.replay import SEQ_GAP_MAX, ReplayGuard
 from meshfold_security.seal import SIG_DOMAIN, signed_bytes
+from meshfold_security.stamps import first_stamp
 from security.tests.hostile import ANY_REASON, VARIANTS, Row, refused_as
 from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party
 
@@ -352,7 +353,12 @@ def test_control_frames_are_refused_row_by_row(mesh: Mesh) -> None:
 
     def box() -> bytes:
         return mesh.edge.sealer.seal_box(
-            FrameKind.QUERY, mesh.hub.identity, b"question", hlc=NOW_MS << 16, policy_epoch=0, subject="q"
+            FrameKind.QUERY,
+            mesh.hub.identity,
+            b"question",
+            hlc=first_stamp(NOW_MS),
+            policy_epoch=0,
+            subject="q",
         )
 
     for _ in range(VARIANTS):

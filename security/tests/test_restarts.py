@@ -24,6 +24,7 @@ from meshfold_security import (
 )
 from meshfold_security.frame import Header
 from meshfold_security.incarnations import START_OVERLAP_MS
+from meshfold_security.stamps import first_stamp
 from security.tests.hostile import VARIANTS, Row, refused_as
 from security.tests.parties import CLUSTER, NOW_MS, SECRET, Mesh, Party
 
@@ -76,7 +77,7 @@ def test_after_an_unclean_stop_only_what_is_proven_fresh_is_taken() -> None:
 def ask(mesh: Mesh, body: bytes = b"ask", kind: FrameKind = FrameKind.QUERY) -> bytes:
     """Send a request from the edge node to the hub, with the current time of its clock."""
     return mesh.edge.sealer.seal_box(
-        kind, mesh.hub.identity, body, hlc=mesh.clock.ms << 16, policy_epoch=0, subject="q"
+        kind, mesh.hub.identity, body, hlc=first_stamp(mesh.clock.ms), policy_epoch=0, subject="q"
     )
 
 
@@ -150,7 +151,7 @@ class Lives:
     def start(self, name: bytes, after: bytes, at_ms: int, received_ms: int | None = None) -> StartRecord:
         """Add a start at this time."""
         record = StartRecord.issue(
-            self.keys, CLUSTER, name.ljust(8, b"-"), after.ljust(8, b"\0"), at_ms << 16
+            self.keys, CLUSTER, name.ljust(8, b"-"), after.ljust(8, b"\0"), first_stamp(at_ms)
         )
         received_ms = at_ms if received_ms is None else received_ms
         parsed = StartRecord.parse(record.raw, cluster=CLUSTER)
@@ -160,7 +161,7 @@ class Lives:
     def reason(self, name: bytes, at_ms: int, now_ms: int | None = None) -> str:
         """Return why a frame of an incarnation is refused, or an empty text."""
         life = name.ljust(8, b"-")
-        hlc = at_ms << 16
+        hlc = first_stamp(at_ms)
         now_ms = at_ms if now_ms is None else now_ms
         try:
             self.book.check(self.keys.tag, life, hlc, now_ms, now_ms)
@@ -188,7 +189,7 @@ def test_an_old_life_is_taken_during_the_overlap_and_refused_after_it() -> None:
 def test_the_opener_refuses_frames_of_an_old_life() -> None:
     mesh = Mesh()
     mesh.hub.opener.starts.add_start(
-        StartRecord.issue(mesh.edge.keys, CLUSTER, b"newer---", INCARNATION, NOW_MS << 16), 0
+        StartRecord.issue(mesh.edge.keys, CLUSTER, b"newer---", INCARNATION, first_stamp(NOW_MS)), 0
     )
     mesh.edge.sealer = Sealer(mesh.edge.keys, CLUSTER, b"newer---", mesh.edge.keyring)
 
@@ -408,7 +409,7 @@ def test_the_opener_takes_a_signed_word_of_an_ended_life_for_a_clone_and_no_othe
     book = mesh.hub.opener.starts
     tag = mesh.edge.identity.tag
     book.add_start(
-        StartRecord.issue(mesh.edge.keys, CLUSTER, b"copy----", INCARNATION, (NOW_MS + 1) << 16), 0
+        StartRecord.issue(mesh.edge.keys, CLUSTER, b"copy----", INCARNATION, first_stamp(NOW_MS + 1)), 0
     )
     mesh.clock.ms += 100
     raw = mesh.edge.seal().whole()
@@ -418,7 +419,12 @@ def test_the_opener_takes_a_signed_word_of_an_ended_life_for_a_clone_and_no_othe
     assert refused_as(lambda: mesh.hub.opener.open_events("d", SECRET, raw)) == "incarnation"
     assert tag in book.fenced
     other = mesh.meta.sealer.seal_box(
-        FrameKind.QUERY, mesh.hub.identity, b"ask", hlc=mesh.clock.ms << 16, policy_epoch=0, subject="q"
+        FrameKind.QUERY,
+        mesh.hub.identity,
+        b"ask",
+        hlc=first_stamp(mesh.clock.ms),
+        policy_epoch=0,
+        subject="q",
     )
     assert mesh.hub.opener.open_box(other, "q").body == b"ask"
 

@@ -36,6 +36,27 @@ def test_a_task_without_an_owner_is_found(tmp_path: Path) -> None:
     assert not complaints(tidy.owned_tasks, tmp_path, tidy.REPLY, bare)
 
 
+@pytest.mark.parametrize(
+    "code", ["at >> 16", "now_ms << 16", "at >>= 16", "batch.hlc & 0xFFFF", "clock.stamp() // 65536"]
+)
+def test_a_stamp_that_is_converted_by_hand_is_found(tmp_path: Path, code: str) -> None:
+    module = "mesh/python/meshfold_mesh/a.py"
+    assert complaints(tidy.stamp_layout, tmp_path, module, code)
+    assert not complaints(tidy.stamp_layout, tmp_path, tidy.STAMPS, code)
+    assert not complaints(tidy.stamp_layout, tmp_path, module, "1 << 16, stamp + 1, stamp_ms(hlc) // 1000")
+
+
+@pytest.mark.parametrize(
+    ("module", "code"),
+    [("durable/a.py", "name[8:]"), ("consumers/a.py", "other[:16]"), ("voter/a.py", "run.source[8:16]")],
+)
+def test_a_key_that_is_sliced_by_hand_is_found(tmp_path: Path, module: str, code: str) -> None:
+    module = f"mesh/python/meshfold_mesh/{module}"
+    assert complaints(tidy.key_layout, tmp_path, module, code)
+    assert not complaints(tidy.key_layout, tmp_path, tidy.PRODUCER_KEYS, code)
+    assert not complaints(tidy.key_layout, tmp_path, module, "sha256(name).digest()[:8], sources[1:]")
+
+
 def test_names_that_say_nothing_and_classes_of_the_same_name_are_found(tmp_path: Path) -> None:
     module = "mesh/python/meshfold_mesh/a.py"
     assert complaints(tidy.variable_names, tmp_path, module, "def f():\n    return [one for one in table]\n")

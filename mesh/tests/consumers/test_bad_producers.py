@@ -15,6 +15,7 @@ from mesh.tests.support.consumer_kinds import each_of
 from mesh.tests.support.node_parts import parts_of
 from meshfold.connectors import Setup
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.base.producer_keys import SourceKey
 from meshfold_mesh.consumers import dead_letters, producer_shares
 from meshfold_mesh.durable.entry import ProducerId, Sections
 from meshfold_mesh.durable.offset import ONE_ROUTE_SOURCES_MAX, ReaderOffset
@@ -176,11 +177,11 @@ async def test_huge_gaps_in_the_numbers_of_one_device_stop_no_consumer(simulated
 
 def test_invented_producers_of_one_route_do_not_evict_other_routes_from_an_offset() -> None:
     offset = ReaderOffset()
-    honest = b"truck-1 " + bytes(16)
+    honest = SourceKey(b"truck-1 " + bytes(16))
     offset.touch(honest).add(1, 5)
     for number in range(ONE_ROUTE_SOURCES_MAX + 10):
-        offset.touch(b"truck-2 " + number.to_bytes(16))
-    offset.touch(b"truck-3 " + bytes(16))
+        offset.touch(SourceKey(b"truck-2 " + number.to_bytes(16)))
+    offset.touch(SourceKey(b"truck-3 " + bytes(16)))
     assert offset.has(honest, 1, 5) and len(offset.sources) == ONE_ROUTE_SOURCES_MAX + 2
 
 

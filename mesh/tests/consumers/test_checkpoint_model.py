@@ -13,6 +13,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import StoreDamaged
 from meshfold_core.operators.layers import Rewrite
 from meshfold_core.operators.state_changes import Increment
+from meshfold_mesh.base.producer_keys import SourceKey
 from meshfold_mesh.consumers.checkpoints import disk, records, round_schedule, saved_offset
 from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints, FailoverMarker
@@ -200,10 +201,10 @@ class SavedOffsetModel(Model):
 
     async def read(self) -> None:
         self.offset.missed += 1
-        self.offset.touch(b"source %d" % self.chance.randrange(8)).entry_seq = self.offset.missed
+        self.offset.touch(SourceKey(b"source %d" % self.chance.randrange(8))).entry_seq = self.offset.missed
 
     async def evict(self) -> None:
-        self.offset.sources.pop(next(iter(self.offset.sources), b""), None)
+        self.offset.sources.pop(next(iter(self.offset.sources), SourceKey(b"")), None)
 
     async def commit(self) -> None:
         offset = None if self.maybe(0.05) else self.offset.copy()
@@ -217,7 +218,7 @@ class SavedOffsetModel(Model):
             assert isinstance(part := parts["offset"], Increment)
             assert bool(part.data) == (offset != self.committed)
             for source, seen in offset.sources.items():
-                assert (source in part.data) == (seen != self.committed.sources.get(source))
+                assert (bytes(source) in part.data) == (seen != self.committed.sources.get(source))
         if self.maybe(0.9):
             self.state.apply(
                 next(self.state.change(0, self.state.number + 1, parts, [], Rewrite()).records())

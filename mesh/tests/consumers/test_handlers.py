@@ -18,6 +18,7 @@ from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.mesh import Handler, Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators.layers import Rewrite
+from meshfold_mesh.base.producer_keys import SourceKey
 from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
@@ -451,13 +452,15 @@ async def test_idle_handlers_take_no_checkpoints(
 
 
 def test_the_checkpoint_of_an_offset_has_only_the_producers_that_have_moved() -> None:
-    current = ReaderOffset(sources={b"%24d" % number: SequenceRanges([(1, 5)]) for number in range(1000)})
+    current = ReaderOffset(
+        sources={SourceKey(b"%24d" % number): SequenceRanges([(1, 5)]) for number in range(1000)}
+    )
     state = ChangelogState()
     offset = SavedOffset({})
     sizes: list[int] = []
     for number in range(600):
-        current.touch(b"%24d" % number).add(6, 7)
-        current.sources.pop(b"%24d" % (999 - number % 10), None)
+        current.touch(SourceKey(b"%24d" % number)).add(6, 7)
+        current.sources.pop(SourceKey(b"%24d" % (999 - number % 10)), None)
         (record,) = state.change(0, number + 1, offset.capture(current, whole=False), [], Rewrite()).records()
         state.apply(record)
         offset.committed()

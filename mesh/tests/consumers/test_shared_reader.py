@@ -11,6 +11,7 @@ from meshfold_mesh.consumers.partitions.split_batch import SplitBatch
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.offset import RUNS_MAX, ReaderOffset
 from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_security.stamps import Stamp
 
 
 def test_a_batch_of_a_forgotten_run_of_its_producer_is_not_repeated() -> None:
@@ -20,10 +21,12 @@ def test_a_batch_of_a_forgotten_run_of_its_producer_is_not_repeated() -> None:
     pool.scope.spawn.side_effect = lambda _, reading: reading.close()
     reader = SharedReader(pool, offset)
     for run in range(1, RUNS_MAX + 2):
-        batch = Batch(run, NUMBERS, b"producer", b"producer", run.to_bytes(8), 1, 1, b"", b"", b"", hlc=run)
+        batch = Batch(
+            run, NUMBERS, b"producer", b"producer", run.to_bytes(8), 1, 1, b"", b"", b"", hlc=Stamp(run)
+        )
         seen = offset.touch(batch.source)
         seen.add(1, 1)
-        seen.first_hlc = seen.last_hlc = run
+        seen.first_hlc = seen.last_hlc = Stamp(run)
         offset.compact_earlier_runs(batch.source)
         reader._recent.add(SplitBatch(batch, StreamOffset(), DecodedBatch([]), {}), now=0)
 

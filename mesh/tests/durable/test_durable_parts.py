@@ -15,6 +15,7 @@ from msgspec import structs
 from mesh.tests.support.storing import COUNTS
 from meshfold.core import Graph
 from meshfold.core.errors import StoreDamaged, StoreUnavailable, TransportTimeout
+from meshfold_mesh.base.producer_keys import SourceKey
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import ReaderOffset, Retention
 from meshfold_mesh.durable.disk.local_store import LocalStore, OutboxTotals
@@ -26,6 +27,7 @@ from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
 from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
 from meshfold_ops.cli.store_check import StoreState, assess_store
+from meshfold_security.stamps import Stamp
 
 
 @pytest.mark.seeds(range(5))
@@ -263,7 +265,7 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
                     batch.meta,
                     batch.payload,
                     tokens[writer],
-                    hlc=clocks[writer],
+                    hlc=Stamp(clocks[writer]),
                 )
             )
         trimmed, made, arrives = sorted(chance.randint(0, len(log)) for _ in range(3))
@@ -302,12 +304,12 @@ def test_a_offset_without_unfinished_events_lacks_exactly_those(seed: int) -> No
     chance = random.Random(seed)
     offset = ReaderOffset()
     for first in range(1, 3000, 100):
-        offset.touch(b"a").add(first, first + 89)
-    had = {number for number in range(3100) if offset.has(b"a", number, number)}
+        offset.touch(SourceKey(b"a")).add(first, first + 89)
+    had = {number for number in range(3100) if offset.has(SourceKey(b"a"), number, number)}
     lacking = set(chance.sample(sorted(had), 1000))
-    unfinished = [UnfinishedRange(b"a", number, number, 7) for number in sorted(lacking)]
+    unfinished = [UnfinishedRange(SourceKey(b"a"), number, number, 7) for number in sorted(lacking)]
     saved = ReaderOffset.decode(offset.without(StreamOffset(6, 0), unfinished).encode())
     for number in sorted(lacking)[:10]:
-        saved.touch(b"a").add(number, number)
+        saved.touch(SourceKey(b"a")).add(number, number)
         lacking.remove(number)
-    assert {number for number in range(3100) if saved.has(b"a", number, number)} == had - lacking
+    assert {number for number in range(3100) if saved.has(SourceKey(b"a"), number, number)} == had - lacking

@@ -9,9 +9,10 @@ import meshfold as mf
 from meshfold.core.errors import WiringError
 from meshfold_mesh.durable.offset import PassedCount, ReaderOffset
 from meshfold_mesh.durable.subscriptions.cursor import decode_cursor, encode_cursor
+from meshfold_security.stamps import Stamp
 
 ORDERS = mf.route("shop/sales/orders", int, retention="1d")
-PASSED = PassedCount("generation", 1, 2, 4, (2**64 - 1, 6))
+PASSED = PassedCount("generation", 1, 2, 4, (Stamp(2**64 - 1), 6))
 
 
 def round_trip(passed: PassedCount) -> PassedCount:

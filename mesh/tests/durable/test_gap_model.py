@@ -19,6 +19,7 @@ from meshfold_mesh.durable.reading.deduplicator import Deduplicator
 from meshfold_mesh.durable.reading.gap_detector import REFILL_NS
 from meshfold_mesh.durable.reading.missing_events import MissingEvents
 from meshfold_security import Header, Opened
+from meshfold_security.stamps import Stamp
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +50,9 @@ class Writer:
             self.position = self.position.after(run, self.seq, self.now_ns, self.now_ns)
         hlc = self.now_ns // 10**6 << 16
         schema = ROUTE.schema.id if count else PROGRESS_SCHEMA
-        header = Header(0, FrameKind.EVENT, count, b"", b"writer..", run, first, 0, 0, 0, hlc, 0, 0, schema)
+        header = Header(
+            0, FrameKind.EVENT, count, b"", b"writer..", run, first, 0, 0, 0, Stamp(hlc), 0, 0, schema
+        )
         return Opened(header, cast("Any", SimpleNamespace(name="edge")), meta, b"")
 
 

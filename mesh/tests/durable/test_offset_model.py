@@ -13,6 +13,7 @@ from msgspec.structs import replace
 import meshfold as mf
 from mesh.tests.support.models import Model, Steps, check_model
 from meshfold_core.errors import DecodeError
+from meshfold_mesh.base.producer_keys import ProducerKey, SourceKey, producer_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState
 from meshfold_mesh.durable import offset as module
@@ -20,7 +21,9 @@ from meshfold_mesh.durable.offset import RUNS_MAX, PassedCount, ReaderOffset, Se
 from meshfold_mesh.durable.reading import offset_tracker
 from meshfold_mesh.durable.reading.offset_tracker import OffsetTracker, OpenBatch
 from meshfold_mesh.protocol.store import Retention, RouteState, StreamOffset
+from meshfold_security.stamps import Stamp
 
+SOURCE = SourceKey(b"source")
 ROUTES = [mf.route(f"{owner}/line/count", int, retention="1d") for owner in ("a", "b")]
 FLEET = mf.route("{owner}/line/count", int, retention="1d")
 GAPS = 3
@@ -48,7 +51,7 @@ class NumbersModel(Model):
 
     async def reset(self) -> None:
         self.offset = ReaderOffset()
-        assert not self.offset.has(b"source", 1, 1)
+        assert not self.offset.has(SOURCE, 1, 1)
         self.numbers = set[int]()
         self.unfinished = self.snapshot_ms = 0
 
@@ -67,13 +70,13 @@ class NumbersModel(Model):
 
     async def add(self) -> None:
         first, last = self.span()
-        seen = self.offset.touch(b"source")
+        seen = self.offset.touch(SOURCE)
         signed_ms = self.chance.randint(1, 4)
-        hlc = signed_ms * 2**16
-        seen.last_hlc = self.chance.choice([0, 0, hlc])
+        hlc = Stamp(signed_ms * 2**16)
+        seen.last_hlc = Stamp(self.chance.choice([0, 0, hlc]))
         if self.snapshot_ms in range(1, signed_ms) and not seen.last_hlc:
             # The snapshot has claimed events that did not exist yet.
-            assert not self.offset.has(b"source", first, last, hlc)
+            assert not self.offset.has(SOURCE, first, last, hlc)
             self.numbers &= set(range(first))
             self.snapshot_ms = 0
         seen.correct_snapshot(first, hlc)
@@ -83,18 +86,18 @@ class NumbersModel(Model):
 
     async def merge_snapshot(self) -> None:
         span = self.span()
-        snapshot = ReaderOffset(sources={b"source": SequenceRanges([span], last_hlc=9)})
+        snapshot = ReaderOffset(sources={SOURCE: SequenceRanges([span], last_hlc=Stamp(9))})
         times_ms = self.chance.choices(range(4), k=2)
         for stored_ms in times_ms:
             snapshot.date_snapshot(stored_ms * 10**6 + 5)
-        assert not snapshot.sources[b"source"].last_hlc
+        assert not snapshot.sources[SOURCE].last_hlc
         self.offset.merge(snapshot)
         self.snapshot_ms = max(self.snapshot_ms, min(times_ms), 1)
         self.record(*span)
 
     async def crash_and_reopen(self) -> None:
         lacking = numbers_of(self.span() for _ in range(self.chance.randint(1, 3)))
-        unfinished = [UnfinishedRange(b"source", *span, 1) for span in reversed(ranges_of(lacking))]
+        unfinished = [UnfinishedRange(SOURCE, *span, 1) for span in reversed(ranges_of(lacking))]
         if self.maybe(0.2):
             # The source was evicted while its events were being processed.
             await self.reset()
@@ -105,7 +108,7 @@ class NumbersModel(Model):
 
     async def compare(self) -> None:
         self.offset.check_invariants()
-        seen = self.offset.touch(b"source")
+        seen = self.offset.touch(SOURCE)
         ranges = ranges_of(self.numbers)
         assert (seen.ranges, seen.unfinished, seen.snapshot_ms) == (ranges, self.unfinished, self.snapshot_ms)
         assert seen.last == max(self.numbers, default=0)
@@ -114,7 +117,7 @@ class NumbersModel(Model):
         first, last = self.span()
         missing = numbers_of([(first, last)]) - self.numbers
         assert seen.leading(first, last) == min(missing, default=last + 1) - first
-        assert self.offset.has(b"source", first, last) == (not missing)
+        assert self.offset.has(SOURCE, first, last) == (not missing)
 
 
 @pytest.mark.slow
@@ -231,7 +234,7 @@ class EvictionModel(Model):
 
     async def touch(self) -> None:
         source = b"route %02d%d" % (self.chance.randrange(4), self.chance.randrange(4))
-        self.offset.touch(source)
+        self.offset.touch(SourceKey(source))
         self.sources = [*(other for other in self.sources if other != source), source]
         if len(self.sources) > 5:
             counts = Counter(other[:-1] for other in self.sources)
@@ -263,9 +266,9 @@ def test_invented_producers_evict_only_those_of_their_route(monkeypatch: pytest.
     monkeypatch.setattr(module, "PRODUCERS_MAX", 5)
     monkeypatch.setattr(module, "ROUTE_SOURCES_MAX", 2)
     offset = ReaderOffset()
-    offset.set_producer(b"honest..producer", ProducerState())
+    offset.set_producer(ProducerKey(b"honest..producer"), ProducerState())
     for number in range(1, 6):
-        offset.set_producer(b"hostile.%d" % number, ProducerState(stored_ns=number))
+        offset.set_producer(ProducerKey(b"hostile.%d" % number), ProducerState(stored_ns=number))
     assert list(offset.producers) == [b"honest..producer", b"hostile.3", b"hostile.4", b"hostile.5"]
 
 
@@ -273,16 +276,20 @@ def test_the_old_runs_of_a_producer_are_kept_as_one_time_range() -> None:
     offset = ReaderOffset()
     prefixes = (b"route...producer", b"route...another.")
     for run, prefix in product(range(1, 10), prefixes):
-        source = prefix + b"%d" % run
-        offset.sources[source] = SequenceRanges([(1, 1)], first_hlc=10 * run, last_hlc=10 * run + 5)
+        source = SourceKey(prefix + b"%d" % run)
+        offset.sources[source] = SequenceRanges(
+            [(1, 1)], first_hlc=Stamp(10 * run), last_hlc=Stamp(10 * run + 5)
+        )
         offset.compact_earlier_runs(source)
         offset = offset.copy()
-        covered = [hlc for hlc in range(100) if offset.is_of_earlier_run(prefix + b"1", hlc)]
+        covered = [
+            hlc for hlc in range(100) if offset.is_of_earlier_run(SourceKey(prefix + b"1"), Stamp(hlc))
+        ]
         assert covered == list(range(10, 10 * (run - RUNS_MAX) + 6))
-        assert not offset.is_of_earlier_run(source, 10)
+        assert not offset.is_of_earlier_run(source, Stamp(10))
     assert len(offset.sources) == len(prefixes) * (RUNS_MAX + 1)
     # The run that is being read stays, even if its clock is behind.
-    offset.touch(behind := prefixes[0] + b"0").last_hlc = 1
+    offset.touch(behind := SourceKey(prefixes[0] + b"0")).last_hlc = Stamp(1)
     offset.compact_earlier_runs(behind)
     assert behind in offset.sources
 
@@ -294,7 +301,9 @@ def test_a_progress_report_is_passed_up_to_each_position_of_an_offset() -> None:
         report = replace(batch_of(ROUTES[0], seq, 1, 0), stored_ns=stored_ns, hlc=hlc)
         assert not ReaderOffset(since_ns=None).has_passed(report)
         assert ReaderOffset(since_ns=1).has_passed(report) == (stored_ns == 0)
-        assert ReaderOffset(reports={tag + report.producer: 1}).has_passed(report) == (hlc in (0, 1))
+        assert ReaderOffset(reports={producer_key(tag, report.producer): Stamp(1)}).has_passed(report) == (
+            hlc in (0, 1)
+        )
         for offset in (ReaderOffset(read), ReaderOffset(route_offsets={tag: read})):
             assert offset.furthest == (1, 2)
             assert offset.has_passed(report) == (seq in {0: (1, 2, 3), 1: (1, 2), 2: ()}[stored_ns])
@@ -302,14 +311,17 @@ def test_a_progress_report_is_passed_up_to_each_position_of_an_offset() -> None:
 
 def test_a_seek_keeps_only_the_numbers_that_came_from_outboxes() -> None:
     sources = {
-        b"own": SequenceRanges([(1, 2)], unfinished=3),
-        b"stored": SequenceRanges([(1, 2)], entry_seq=1),
+        SourceKey(b"own"): SequenceRanges([(1, 2)], unfinished=3),
+        SourceKey(b"stored"): SequenceRanges([(1, 2)], entry_seq=1),
     }
     offset = ReaderOffset(StreamOffset(1, 1), sources=sources, missed=3)
     assert offset.skipped_to(5) == ReaderOffset(since_ns=5, missed=3)
     assert replace(offset, rows={"r": (1, 1)}).skipped_to(5) == ReaderOffset(since_ns=10**6, missed=3)
     assert replace(offset, ahead={"r": 2}).skipped_to(5) == ReaderOffset(
-        since_ns=10**6, sources={b"own": SequenceRanges([(1, 2)], is_skipped=True)}, missed=3, ahead={"r": 0}
+        since_ns=10**6,
+        sources={SourceKey(b"own"): SequenceRanges([(1, 2)], is_skipped=True)},
+        missed=3,
+        ahead={"r": 0},
     )
 
 

@@ -28,6 +28,7 @@ from meshfold_security.frame import HEADER_BYTES, SCHEMA_ID
 from meshfold_security.linked_frames import link_to
 from meshfold_security.outbox_keys import OutboxKeys
 from meshfold_security.reseal import DraftKeyring
+from meshfold_security.stamps import Stamp
 from meshfold_security.stored import PROGRESS_SCHEMA
 from security.tests.parties import Mesh, Party
 
@@ -132,7 +133,7 @@ class OutboxModel(Model):
 
     async def add(self) -> None:
         self.now_ms += self.chance.choice([0, 1, 1000, 1000])
-        self.stamp = self.outbox.stamp = max(self.stamp + 1, self.now_ms * 2**16)
+        self.stamp = self.outbox.stamp = Stamp(max(self.stamp + 1, self.now_ms * 2**16))
         events = self.chance.randrange(4)
         frames = self.frames(events)
         self.last += 1

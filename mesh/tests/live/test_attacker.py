@@ -28,6 +28,7 @@ from meshfold_mesh.member.enrolment.local_enrolment import local_identity
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_security import Keyring, NodeKeys, Opener, PolicyRecord, Sealer, voters_hash
+from meshfold_security.stamps import Stamp, first_stamp
 
 pytestmark = pytest.mark.real_server("what the server does with hostile messages")
 
@@ -97,7 +98,7 @@ class Attacker:
             not_after_ms=2**50,
             policy_epoch=0,
         )
-        packet = tree.packet(self.keys, self.identity, self.identity, [grant], hlc=1)
+        packet = tree.packet(self.keys, self.identity, self.identity, [grant], hlc=Stamp(1))
         self.ring.install(packet, {self.identity.tag: self.identity})
 
     def hear(self, message: Message) -> None:
@@ -132,7 +133,7 @@ class Attacker:
             count=1,
             meta=b"\x01\x01\x01\x00",
             payload=CANARY.encode(),
-            hlc=parts_of(self.hub).me.clock.physical.now()[0] // 1_000_000 << 16,
+            hlc=first_stamp(parts_of(self.hub).me.clock.physical.now()[0] // 1_000_000),
             policy_epoch=self.rng.randrange(4),
         ).whole()
 
@@ -202,7 +203,7 @@ class Attacker:
         subject = self.subjects.node("p", voter.tag)
         stamp = parts_of(self.hub).me.clock.physical.now()[0] // 1_000_000 << 16
         return subject, self.sealer.seal_members(
-            FrameKind.POLICY, signed.encode(), hlc=stamp, policy_epoch=0, subject=subject
+            FrameKind.POLICY, signed.encode(), hlc=Stamp(stamp), policy_epoch=0, subject=subject
         )
 
     def heartbeat(self) -> tuple[str, bytes]:
@@ -222,7 +223,7 @@ class Attacker:
 
         hub = parts_of(self.hub).me.identity
         packet = KeyTree.generate(self.cluster).packet(
-            self.keys, self.identity, hub, parts_of(self.hub).trust.book.grants_of(hub.tag), hlc=1
+            self.keys, self.identity, hub, parts_of(self.hub).trust.book.grants_of(hub.tag), hlc=Stamp(1)
         )
         if self.rng.random() < 0.5:
             packet = hub.tag + packet[8:]
@@ -237,7 +238,7 @@ class Attacker:
             return subject, self.rng.choice(known).data
         stamp = parts_of(self.hub).me.clock.physical.now()[0] // 1_000_000 << 16
         box = self.sealer.seal_box(
-            FrameKind.QUERY, hub, b'{"command":"keys"}', hlc=stamp, policy_epoch=0, subject="elsewhere"
+            FrameKind.QUERY, hub, b'{"command":"keys"}', hlc=Stamp(stamp), policy_epoch=0, subject="elsewhere"
         )
         return subject, struct.pack(">H", len(self.identity.raw)) + self.identity.raw + box
 

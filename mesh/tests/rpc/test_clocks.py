@@ -27,6 +27,7 @@ from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.voter.policy.policy_rules import ENDED_MS
 from meshfold_ops.cli.mesh_checks import clock_check
 from meshfold_security import CLOCK_MS_MAX
+from meshfold_security.stamps import Stamp, first_stamp
 
 pytestmark = pytest.mark.slow
 
@@ -35,12 +36,12 @@ def test_stamps_rise_follow_others_a_little_and_go_back_with_the_clock() -> None
     clock = ManualClock(10**18)
     hlc = HybridClock(clock)
     first = hlc.stamp()
-    hlc.witness(first + (LEAD_MS_MAX // 2 << 16))
+    hlc.witness(Stamp(first + first_stamp(LEAD_MS_MAX // 2)))
     followed = hlc.stamp()
     assert followed > first + (LEAD_MS_MAX // 2 << 16)
     for far_ms in (LEAD_MS_MAX + 1, CLOCK_MS_MAX - 1, 10 * CLOCK_MS_MAX):
-        hlc.witness(hlc.now_ms() + far_ms << 16)
-        assert hlc.stamp() == (followed := followed + 1), "it does not follow so far"
+        hlc.witness(first_stamp(hlc.now_ms() + far_ms))
+        assert hlc.stamp() == (followed := Stamp(followed + 1)), "it does not follow so far"
     clock.set_wall(10**18 + 2 * DAY_S * 10**9)
     assert hlc.stamp() >> 16 == hlc.now_ms()
     clock.set_wall(10**18)

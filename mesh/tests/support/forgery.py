@@ -9,14 +9,15 @@ from typing import Any
 from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Route
 from meshfold.mesh import Node
+from meshfold_mesh.base.producer_keys import EARLIER_RUNS, producer_of, route_of, run_key, source_key
 from meshfold_mesh.durable import ProducerId, ReaderOffset, Sections
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader
-from meshfold_mesh.durable.offset import EARLIER_RUNS
 from meshfold_mesh.durable.options import ShareOptions
 from meshfold_mesh.durable.writing.snapshots import load_values
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.producer_groups import consumer_group, group_id, group_name
 from meshfold_native import Gap, Report
+from meshfold_security.stamps import Stamp
 
 
 async def store_as(
@@ -94,9 +95,11 @@ async def _store_false_snapshot(node: Node, route: Route[Any], row_key: str | No
         values._keys = {row_key: list(values)[-1]}
     for source in list(reader.offset.sources):
         reader.offset.touch(source).add(1, 2**40)
-        reader.offset.touch(source).last_hlc = 2**63
+        reader.offset.touch(source).last_hlc = Stamp(2**63)
         reader.offset.touch(source).snapshot_ms = time.time_ns()
-        reader.offset.touch(source[:8] + EARLIER_RUNS + source[8:16]).add(1, 2**63)
+        reader.offset.touch(source_key(route_of(source), run_key(EARLIER_RUNS, producer_of(source)))).add(
+            1, 2**63
+        )
     await _store_snapshot(node, route, values.snapshot())
 
 

@@ -47,6 +47,7 @@ from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_security import Keyring
 from meshfold_security.policy_record import GRACE_MS
+from meshfold_security.stamps import Stamp
 from meshfold_security.wrap_record import WrapRecord
 
 pytestmark = pytest.mark.slow
@@ -306,7 +307,7 @@ async def test_a_revoked_producer_is_refused_at_once_even_backdated(mesh: LocalM
                     count=1,
                     meta=b"m",
                     payload=b"p",
-                    hlc=hlc,
+                    hlc=Stamp(hlc),
                     policy_epoch=0,
                 )
             except KeyMissing:

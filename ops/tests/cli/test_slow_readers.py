@@ -22,6 +22,7 @@ from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.writing.sender import OutboxSender
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
+from meshfold_security.stamps import Stamp, first_stamp
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 pytestmark = pytest.mark.slow
@@ -32,7 +33,7 @@ def backdate_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     seal = DurableLog.seal
 
     def seal_earlier(log: DurableLog, to: Any, batch: Any, stamp: int, *rest: Any, **options: Any) -> Any:
-        return seal(log, to, batch, stamp - (30_000 << 16), *rest, **options)
+        return seal(log, to, batch, Stamp(stamp - first_stamp(30_000)), *rest, **options)
 
     monkeypatch.setattr(DurableLog, "seal", seal_earlier)
 

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
+from meshfold_security.stamps import Stamp
 
 __all__ = (
     "ADDRESS_TAG",
@@ -81,7 +82,7 @@ class Header(NamedTuple):
     generation: int
     policy_epoch: int
     frame_ctr: int
-    hlc: int
+    hlc: Stamp
     meta_len: int
     payload_len: int
     schema_id: bytes

@@ -32,6 +32,7 @@ from meshfold_security.capacity import MESH_MEMBERS_MAX
 from meshfold_security.codec import Reader
 from meshfold_security.identity import SKEW_MS
 from meshfold_security.keys import NodeKeys, tag_of, verify
+from meshfold_security.stamps import Stamp, first_stamp, stamp_ms
 
 __all__ = ("START_OVERLAP_MS", "IncarnationRegistry", "StartRecord")
 
@@ -57,7 +58,7 @@ class StartRecord:
     node_pub: bytes
     incarnation: bytes
     predecessor: bytes
-    hlc: int
+    hlc: Stamp
     raw: bytes
 
     @property
@@ -67,7 +68,7 @@ class StartRecord:
 
     @classmethod
     def issue(
-        cls, keys: NodeKeys, cluster: bytes, incarnation: bytes, predecessor: bytes, hlc: int
+        cls, keys: NodeKeys, cluster: bytes, incarnation: bytes, predecessor: bytes, hlc: Stamp
     ) -> StartRecord:
         """Create a start record and sign it."""
         body = struct.pack(_FORM, b"SR", 1, cluster, keys.node_pub, incarnation, predecessor, hlc)
@@ -100,7 +101,7 @@ class _Incarnation:
     #: when this node received the record, in ms of the monotonic clock
     received_ms: int
     #: the timestamp from which on no earlier incarnation may send
-    since_hlc: int
+    since_hlc: Stamp
     #: whether it is a restore, which has replaced the incarnation before it in the list
     is_restore: bool = False
 
@@ -184,7 +185,9 @@ class IncarnationRegistry:
             if record.predecessor in replaced or (is_restore and not may_restore):
                 both = (incarnations[-1].record.incarnation, record.incarnation)
                 self._fence(record.tag, "two incarnations run from one folder", both, wall_ms)
-            incarnations.append(_Incarnation(record, mono_ms, max(record.hlc, wall_ms << 16), is_restore))
+            incarnations.append(
+                _Incarnation(record, mono_ms, max(record.hlc, first_stamp(wall_ms)), is_restore)
+            )
         del incarnations[:-INCARNATIONS_EACH_MAX]
         self._incarnations.move_to_end(record.tag)
         while len(self._incarnations) > NODES_MAX:
@@ -195,7 +198,7 @@ class IncarnationRegistry:
         text = f"{why}: {both[0].hex()} and {both[1].hex()}"
         self._fenced.setdefault(tag, _Clone(text, wall_ms, dict.fromkeys(both, (0, 0))))
 
-    def check(self, tag: bytes, incarnation: bytes, hlc: int | None, wall_ms: int, mono_ms: int) -> None:
+    def check(self, tag: bytes, incarnation: bytes, hlc: Stamp | None, wall_ms: int, mono_ms: int) -> None:
         """Check whether an incarnation of a node may send a frame. Changes nothing.
 
         :param hlc: the timestamp of the frame; None to ignore it
@@ -216,7 +219,7 @@ class IncarnationRegistry:
                 raise FrameRejected(
                     "incarnation", "the incarnation of the sender has ended", ended=incarnation
                 )
-        elif hlc is not None and hlc < incarnations[-1].record.hlc <= wall_ms << 16:
+        elif hlc is not None and hlc < incarnations[-1].record.hlc <= first_stamp(wall_ms):
             # A start in the future was recorded by a wrong clock, so it is not compared with timestamps.
             raise FrameRejected("incarnation", "an older incarnation of the node")
 
@@ -248,7 +251,7 @@ class IncarnationRegistry:
                 return incarnations[place + 1] if place + 1 < len(incarnations) else None
         return None
 
-    def record_stale_frame(self, tag: bytes, incarnation: bytes, hlc: int, wall_ms: int) -> bool:
+    def record_stale_frame(self, tag: bytes, incarnation: bytes, hlc: Stamp, wall_ms: int) -> bool:
         """Record a frame with a valid signature from an incarnation that has ended.
 
         Returns whether it reveals a clone.
@@ -256,7 +259,7 @@ class IncarnationRegistry:
         It does if its timestamp is later than the start of the successor.
         Timestamps too far in the future are ignored, because the clock of the sender may have been ahead.
         """
-        if hlc >> 16 > wall_ms + SKEW_MS:
+        if stamp_ms(hlc) > wall_ms + SKEW_MS:
             return False
         incarnations = self._incarnations.get(tag, [])
         if tag in self._fenced:
@@ -272,7 +275,7 @@ class IncarnationRegistry:
         return True
 
     @staticmethod
-    def _record_copy(clone: _Clone, incarnations: list[_Incarnation], incarnation: bytes, hlc: int) -> None:
+    def _record_copy(clone: _Clone, incarnations: list[_Incarnation], incarnation: bytes, hlc: Stamp) -> None:
         """Track a further copy of a cloned node.
 
         A replayed frame of a common ancestor does not count, because rejecting that ancestor would reject
@@ -283,7 +286,7 @@ class IncarnationRegistry:
             clone.copies[incarnation] = (first, max(last, hlc))
             return
         is_ancestor = any(entry.record.predecessor == incarnation for entry in incarnations)
-        if hlc >> 16 >= clone.found_ms and not is_ancestor and len(clone.copies) < COPIES_MAX:
+        if stamp_ms(hlc) >= clone.found_ms and not is_ancestor and len(clone.copies) < COPIES_MAX:
             clone.copies[incarnation] = (hlc, hlc)
 
     def decide(self, refused: tuple[tuple[bytes, bytes], ...]) -> None:

@@ -36,6 +36,7 @@ from meshfold_security.grant import Grant
 from meshfold_security.identity import SKEW_MS, Identity
 from meshfold_security.key_store import CLASSES, KeyStore
 from meshfold_security.keys import NodeKeys
+from meshfold_security.stamps import Stamp, stamp_ms
 
 __all__ = (
     "CLASSES",
@@ -90,9 +91,9 @@ def unwrap(box: bytes, privates: Iterable[X25519PrivateKey], info: bytes, what: 
     raise FrameRejected("unwrap", f"{what} cannot be decrypted with this node's keys")
 
 
-def packet_stamp(packet: bytes) -> int:
+def packet_stamp(packet: bytes) -> Stamp:
     """Return the timestamp of a key packet, by the voter's hybrid clock."""
-    return int.from_bytes(packet[16:24], "big")
+    return Stamp(int.from_bytes(packet[16:24], "big"))
 
 
 def split_packets(data: bytes) -> list[bytes]:
@@ -300,7 +301,7 @@ class KeyTree:
         grantee: Identity,
         grants: Iterable[Grant],
         *,
-        hlc: int,
+        hlc: Stamp,
         epochs: Epochs | None = None,
         named: Sequence[str] = (),
         since: Epochs | None = None,
@@ -314,7 +315,7 @@ class KeyTree:
              | n 2 | n x (class 1 | n_tokens 1 | path | epochs u16 x (n_tokens + 1) | kc 32 | key 32)
         """
         grants = list(grants)
-        now_ms = hlc >> 16
+        now_ms = stamp_ms(hlc)
         by_slot = self._keys_of(self.slots(grants, epochs or Epochs(), now_ms, named, since))
         end_ms = max((grant.not_after_ms for grant in grants), default=now_ms)
         members = list(self.store.members())

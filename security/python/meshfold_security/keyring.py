@@ -29,6 +29,7 @@ from meshfold_security.identity import Identity
 from meshfold_security.key_store import CLASSES
 from meshfold_security.key_tree import PACKET_DOMAIN, Slot, commitment, derive, packet_stamp, unwrap
 from meshfold_security.keys import NodeKeys, verify
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("Keyring",)
 
@@ -133,7 +134,7 @@ class Keyring(ForkGuarded):
             raise FrameRejected("unwrap", "the key packet is for another node")
         info = PACKET_DOMAIN + self._identity.cluster + packet[:24]
         members, slots = _read_body(unwrap(box, self._keys.wrap_privates, info, "the key packet"))
-        at_ms = packet_stamp(packet) >> 16
+        at_ms = stamp_ms(packet_stamp(packet))
         self._check(slots)
         known = {member_key[0]: member_key for member_key in self._members}
         for epoch, activate_ms, key in members:

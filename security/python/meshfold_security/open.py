@@ -39,6 +39,7 @@ from meshfold_security.policy_tracker import PolicyTracker
 from meshfold_security.prediction import FIXED, PREDICTED_BYTES_MAX, Prediction
 from meshfold_security.replay import ReplayGuard
 from meshfold_security.seal import SIG_DOMAIN, box_info, section_aad, signed_bytes, subkey
+from meshfold_security.stamps import stamp_ms
 from meshfold_security.stored import PROGRESS_SCHEMA, stored_address
 
 __all__ = ("RESTARTED", "OpenedControl", "Opener")
@@ -429,7 +430,7 @@ class Opener(ForkGuarded):
         header = opened.header
         sender = opened.sender
         ring = self._keyring
-        vector, _, until_ms = ring.epochs.span(address.tokens, header.hlc >> 16)
+        vector, _, until_ms = ring.epochs.span(address.tokens, stamp_ms(header.hlc))
         sealed = header.kind is FrameKind.EVENT and header.flags & _SEALED == _SEALED
         if not sealed or vector != unpack_vector(header.key_epochs):
             return
@@ -498,7 +499,7 @@ class Opener(ForkGuarded):
             if vector != ZERO:
                 raise FrameRejected("epoch", "epochs of a frame without a key")
             return "known"
-        verdict = self._keyring.epochs.classify(address.tokens, vector, header.hlc >> 16, now_ms)
+        verdict = self._keyring.epochs.classify(address.tokens, vector, stamp_ms(header.hlc), now_ms)
         if verdict == "no":
             raise FrameRejected(
                 "epoch", f"the key epochs {vector} are not currently valid for {address.short}"
@@ -513,8 +514,8 @@ class Opener(ForkGuarded):
 
     def _stale(self, header: Header, now_ms: int) -> tuple[str, str] | None:
         """Return the reason and detail of a rejection if the frame's timestamp is too far from now."""
-        ahead_ms = (header.hlc >> 16) - now_ms
-        if ahead_ms > CLOCK_MS_MAX or header.hlc >> 16 == 0:
+        ahead_ms = stamp_ms(header.hlc) - now_ms
+        if ahead_ms > CLOCK_MS_MAX or stamp_ms(header.hlc) == 0:
             return "clock", f"{ahead_ms} ms ahead"
         return ("age", f"{-ahead_ms} ms old") if -ahead_ms > CLOCK_MS_MAX else None
 

@@ -18,6 +18,7 @@ from meshfold_security.compress import unpack
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Flags, Header
 from meshfold_security.freshness import CLOCK_MS_MAX
 from meshfold_security.identity import Identity
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("Prediction",)
 
@@ -55,7 +56,7 @@ class Prediction:
         if not HEADER_BYTES < len(frame) <= PREDICTED_BYTES_MAX or FIXED.unpack_from(frame) != self.fixed:
             return None
         header = tuple.__new__(Header, self.header[:2] + _FIELDS.unpack_from(frame) + self.header[-2:])
-        sent_ms = header.hlc >> 16
+        sent_ms = stamp_ms(header.hlc)
         usual = (
             len(frame) == HEADER_BYTES + header.meta_len + header.payload_len + SIGNATURE_BYTES
             and 0 < header.first_seq < header.first_seq + header.n_events < 2**63

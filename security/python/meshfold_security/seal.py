@@ -32,6 +32,7 @@ from meshfold_security.identity import Identity
 from meshfold_security.key_tree import wrap
 from meshfold_security.keyring import Keyring
 from meshfold_security.keys import NodeKeys
+from meshfold_security.stamps import Stamp, stamp_ms
 
 __all__ = (
     "TAG_BYTES",
@@ -101,7 +102,7 @@ class BatchFields(TypedDict):
     schema_id: bytes
     first_seq: int
     count: int
-    hlc: int
+    hlc: Stamp
     policy_epoch: int
     compress: bool | Literal["metadata"]
     secrecy: Secrecy
@@ -184,7 +185,7 @@ class Sealer(ForkGuarded):
         count: int,
         meta: bytes,
         payload: bytes,
-        hlc: int,
+        hlc: Stamp,
         policy_epoch: int,
         compress: bool | Literal["metadata"] = False,
         secrecy: Secrecy = "sealed",
@@ -249,7 +250,7 @@ class Sealer(ForkGuarded):
         ]
 
     def _control_header(
-        self, kind: FrameKind, body_len: int, hlc: int, policy_epoch: int, tag: bytes, epoch: int = 0
+        self, kind: FrameKind, body_len: int, hlc: Stamp, policy_epoch: int, tag: bytes, epoch: int = 0
     ) -> Header:
         self._control_ctr += 1
         flags = Flags.ENC | Flags.SIG
@@ -273,7 +274,14 @@ class Sealer(ForkGuarded):
         )
 
     def seal_box(
-        self, kind: FrameKind, recipient: Identity, body: bytes, *, hlc: int, policy_epoch: int, subject: str
+        self,
+        kind: FrameKind,
+        recipient: Identity,
+        body: bytes,
+        *,
+        hlc: Stamp,
+        policy_epoch: int,
+        subject: str,
     ) -> bytes:
         """Encrypt a query or a response for one recipient (HPKE), sign it, and bind it to `subject`."""
         self.check_fork()
@@ -284,7 +292,7 @@ class Sealer(ForkGuarded):
         return header + box + self._keys.sign(SIG_DOMAIN, box_info(header, subject) + box)
 
     def seal_members(
-        self, kind: FrameKind, body: bytes, *, hlc: int, policy_epoch: int, subject: str
+        self, kind: FrameKind, body: bytes, *, hlc: Stamp, policy_epoch: int, subject: str
     ) -> bytes:
         """Encrypt a heartbeat, credit or acknowledgement with the members' key, and sign it.
 
@@ -293,7 +301,7 @@ class Sealer(ForkGuarded):
         :raises KeyMissing: if the members' key has not arrived yet, or after a fork
         """
         self.check_fork()
-        epoch, key = self._keyring.members_for(hlc >> 16)
+        epoch, key = self._keyring.members_for(stamp_ms(hlc))
         header = self._control_header(kind, len(body) + TAG_BYTES, hlc, policy_epoch, bytes(8), epoch)
         raw = header.encode()
         raw_key = subkey(key, "h", bytes(32), self._keys.node_pub, self._incarnation, 0, kind)

@@ -1,6 +1,6 @@
 """The hybrid logical clock (HLC) that timestamps frames.
 
-A timestamp has 48 bits of wall-clock milliseconds and a 16-bit counter (Kulkarni et al., "Logical Physical
+Its timestamps are `Stamp`s: wall-clock milliseconds and a counter (Kulkarni et al., "Logical Physical
 Clocks", 2014, section 4). Each timestamp is greater than the previous one and follows the timestamps of
 peers, but never leads this machine's clock by more than `LEAD_MS_MAX`. As a result, no peer can push the
 clock beyond what other nodes accept, and it moves back when the machine's clock is set back. The clock is not
@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshfold_core.ports.clock import Clock
+from meshfold_security.stamps import NO_STAMP, Stamp, first_stamp
 
 __all__ = ("HybridClock",)
 
@@ -28,7 +29,7 @@ class HybridClock:
         self.physical = physical
         #: The wall clock minus the monotonic clock when other nodes last confirmed the time.
         self.confirmed_base_ms: int | None = None
-        self._last = 0
+        self._last = NO_STAMP
 
     def now_ms(self) -> int:
         """Wall clock, milliseconds since 1970."""
@@ -42,16 +43,16 @@ class HybridClock:
         """Monotonic clock, nanoseconds."""
         return self.physical.now()[1]
 
-    def stamp(self) -> int:
+    def stamp(self) -> Stamp:
         """Return the next timestamp (u64): greater than the last,
         unless this machine's clock was set back.
         """
-        now = self.now_ms() << 16
-        after = self._last + 1
-        self._last = after if now < after <= now + (LEAD_MS_MAX << 16) else now
+        now = first_stamp(self.now_ms())
+        after = Stamp(self._last + 1)
+        self._last = after if now < after <= now + first_stamp(LEAD_MS_MAX) else now
         return self._last
 
-    def witness(self, stamp: int) -> None:
+    def witness(self, stamp: Stamp) -> None:
         """Advance to a peer's timestamp, unless it is too far ahead."""
-        if stamp <= (self.now_ms() + LEAD_MS_MAX) << 16:
+        if stamp <= first_stamp(self.now_ms() + LEAD_MS_MAX):
             self._last = max(self._last, stamp)

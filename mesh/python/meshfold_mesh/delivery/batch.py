@@ -6,16 +6,20 @@ Readers of live routes, durable routes and other sites all use this type.
 from __future__ import annotations
 
 from bisect import bisect_left
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import SeedKey, SourceKey, run_key, source_key
 from meshfold_mesh.delivery.producer_state import ProducerState
 from meshfold_native import Gap, Report, slice_batch
+from meshfold_security.stamps import NO_STAMP, Stamp
 from meshfold_security.stored import PROGRESS_SCHEMA
 
-__all__ = ("Batch",)
+__all__ = ("NO_SEED", "Batch")
+
+NO_SEED: Final = SeedKey(b"")
 
 
 class Batch(msgspec.Struct, frozen=True):
@@ -55,7 +59,7 @@ class Batch(msgspec.Struct, frozen=True):
     #: how many of its events were counted as expired before their producer stored them again
     resent: int = 0
     #: The writer's hybrid logical clock when it signed the batch.
-    hlc: int = 0
+    hlc: Stamp = NO_STAMP
     #: The description of the schema `schema_id`. It is empty in a live batch, or if none is available.
     description: bytes = b""
     #: When the entry was stored, by the broker's clock, or 0 for a live batch. For a batch from an outbox, it
@@ -65,7 +69,7 @@ class Batch(msgspec.Struct, frozen=True):
     is_refilled: bool = False
     #: If it was joined from several frames and has sampled events: the last sequence number, `hlc` and
     #: `stored_ns` of each frame.
-    frame_times: tuple[tuple[int, int, int], ...] = ()
+    frame_times: tuple[tuple[int, Stamp, int], ...] = ()
     #: See `EntryHeader.offsets`.
     offsets: bytes = b""
     #: The gaps of its producer that the reader has found before it, or that it fills. A reader of ranges also
@@ -82,7 +86,7 @@ class Batch(msgspec.Struct, frozen=True):
     #: Whether earlier batches of other routes of its site are missing, because a link has delayed them.
     is_out_of_order: bool = False
     #: The seed and the group of its `ProducerId`, joined. It is empty if the producer is a node.
-    seed: bytes = b""
+    seed: SeedKey = NO_SEED
     #: See `ReaderOffset.may_repeat`.
     may_repeat: bool = False
 
@@ -114,7 +118,7 @@ class Batch(msgspec.Struct, frozen=True):
         states = self.states and (self.states[1], self.states[1])
         return msgspec.structs.replace(self, gaps=(), is_missing=None, reports=(), states=states)
 
-    def times_of(self, seq: int) -> tuple[int, int]:
+    def times_of(self, seq: int) -> tuple[Stamp, int]:
         """Return `hlc` and `stored_ns` of the frame that had a sampled event."""
         at = bisect_left(self.frame_times, (seq, 0, 0))
         return self.frame_times[at][1:] if at < len(self.frame_times) else (self.hlc, self.stored_ns)
@@ -130,9 +134,9 @@ class Batch(msgspec.Struct, frozen=True):
         return self.first_seq + self.count - 1
 
     @property
-    def source(self) -> bytes:
+    def source(self) -> SourceKey:
         """The key of this batch in `ReaderOffset.sources`."""
-        return self.route.addr.tag + self.producer + self.incarnation
+        return source_key(self.route.addr.tag, run_key(self.producer, self.incarnation))
 
     def part(self, start: int, stop: int) -> Batch:
         """Return the events from index `start` up to, but not including, `stop`.

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
-__all__ = ("ProducerState", "UnfilledGap")
+from meshfold_mesh.base.producer_keys import MemberKey
+from meshfold_security.stamps import NO_STAMP, Stamp
+
+__all__ = ("NO_MEMBER", "ProducerState", "UnfilledGap")
+
+NO_MEMBER: Final = MemberKey(b"")
 
 
 class UnfilledGap(msgspec.Struct, array_like=True, frozen=True):
     """A gap whose events may still arrive."""
 
     #: the timestamp of the frame that has revealed it
-    hlc: int
+    hlc: Stamp
     cause: str
     until_ns: int
     #: the incarnation and the last number of each range of missing events
@@ -19,7 +26,7 @@ class UnfilledGap(msgspec.Struct, array_like=True, frozen=True):
     #: the time of storage until which results wait for them; 0 if they do not
     awaited_until_ns: int = 0
     #: a timestamp of the last run that the reader had before it; 0 if there is none
-    since_hlc: int = 0
+    since_hlc: Stamp = NO_STAMP
 
 
 class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -31,7 +38,7 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     incarnation: bytes = b""
     seq: int = 0
     #: the timestamp of that frame, and when it was stored
-    hlc: int = 0
+    hlc: Stamp = NO_STAMP
     stored_ns: int = 0
     gaps: tuple[UnfilledGap, ...] = ()
     #: the cause of a gap before its next frame, if the reader has passed events without returning them
@@ -57,8 +64,8 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     #: frames. For a producer: the time with which its retirement is compared, which is
     #: `complete_until_ns`
     compared_ns: tuple[int, ...] = ()
-    #: for a producer group: its id, followed by the tag of the node that has signed the last frame
-    member: bytes = b""
+    #: for a producer group: its id, and the node that has signed the last frame
+    member: MemberKey = NO_MEMBER
 
     @property
     def complete_until_ns(self) -> int:

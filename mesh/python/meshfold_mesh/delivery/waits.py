@@ -13,6 +13,7 @@ from meshfold_core.model.event import Event
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.telemetry import Recorder
 from meshfold_mesh.telemetry.records import event_record
+from meshfold_security.stamps import stamp_ns
 
 __all__ = ("record_waits",)
 
@@ -30,7 +31,7 @@ def record_waits(
     hlc, stored_ns = batch.times_of(event.seq)
     if not (hlc and stored_ns and recorder.admits("wait")):
         return
-    since_ns = _published_ns(event, (hlc >> 16) * 10**6)
+    since_ns = _published_ns(event, stamp_ns(hlc))
     if batch.seq:
         waits = [("link" if event.site else "outbox", since_ns, stored_ns), ("store", stored_ns, until_ns)]
     else:

@@ -108,6 +108,7 @@ from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Identity
 from meshfold_security.seal import BatchFields
+from meshfold_security.stamps import Stamp, stamp_ms
 from meshfold_security.stored import stored_address
 
 __all__ = ("DurableLog",)
@@ -269,7 +270,7 @@ class DurableLog:
             raise WiringError(f"{route.text} is not declared", fix="call declare first", item=route.text)
         return self._declared[route.address]
 
-    def stamp(self, route: Route[Any]) -> int | None:
+    def stamp(self, route: Route[Any]) -> Stamp | None:
         """Return a timestamp for `seal`, or None while keys are missing or the policy is too old."""
         stamp = self._me.clock.stamp()
         return stamp if self.may_seal(route, stamp) else None
@@ -278,14 +279,14 @@ class DurableLog:
         """Return whether a batch must wait for its keys, because shredding does not erase a draft's key."""
         return self.is_shreddable(route) and self.policy_sync.hears_voters
 
-    def may_seal(self, route: Route[Any], stamp: int) -> bool:
+    def may_seal(self, route: Route[Any], stamp: Stamp) -> bool:
         """Return whether the policy is recent enough, and the keys for a timestamp are here.
 
         The frames of a local route stay drafts.
         """
-        return not route.local and self._rule.may_seal(route, stamp >> 16)
+        return not route.local and self._rule.may_seal(route, stamp_ms(stamp))
 
-    async def wait_for_stamp(self, route: Route[Any]) -> int:
+    async def wait_for_stamp(self, route: Route[Any]) -> Stamp:
         """Return a timestamp for `seal` as soon as there is one.
 
         :raises GrantDenied: if this node no longer owns the route
@@ -327,7 +328,7 @@ class DurableLog:
         self,
         route: Route[Any],
         batch: Sealable,
-        stamp: int,
+        stamp: Stamp,
         envelope: EntryHeader,
         schema_id: bytes | None = None,
         address: Address | None = None,

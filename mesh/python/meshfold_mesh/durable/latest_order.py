@@ -15,14 +15,16 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from meshfold_mesh.base.producer_keys import RunKey, run_key, tags_of
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_security.stamps import Stamp, first_stamp
 
 __all__ = ("EventRank", "capped_hlc", "fencing_token")
 
 
-def capped_hlc(hlc: int, stored_ns: int) -> int:
+def capped_hlc(hlc: Stamp, stored_ns: int) -> Stamp:
     """Return a timestamp, or the time of storage if that is earlier."""
-    return min(hlc, (stored_ns // 10**6 + 1) << 16)
+    return min(hlc, first_stamp(stored_ns // 10**6 + 1))
 
 
 def fencing_token(batch: Batch) -> int:
@@ -35,10 +37,9 @@ class EventRank(NamedTuple):
 
     token: int
     task_token: int
-    #: producer + incarnation
-    run: bytes
+    run: RunKey
     seq: int
-    hlc: int
+    hlc: Stamp
     #: the time of a window result, and None for other events
     window_ns: int | None
 
@@ -51,13 +52,13 @@ class EventRank(NamedTuple):
         return cls(
             token,
             batch.token - fencing_token(batch),
-            batch.producer + batch.incarnation,
+            run_key(batch.producer, batch.incarnation),
             seq,
             capped_hlc(batch.hlc, batch.first_stored_ns),
             None if window_ns is None else min(window_ns, batch.first_stored_ns),
         )
 
-    def is_older_than(self, run: bytes, seq: int, hlc: int) -> bool:
+    def is_older_than(self, run: RunKey, seq: int, hlc: Stamp) -> bool:
         """Return whether it was published before another event."""
         return self.seq < seq if run == self.run else self.hlc <= hlc
 
@@ -67,6 +68,7 @@ class EventRank(NamedTuple):
             return self.token > known.token
         if self.window_ns is not None and known.window_ns is not None and self.window_ns != known.window_ns:
             return self.window_ns > known.window_ns
-        if self.task_token != known.task_token and self.run != known.run and self.run[:8] == known.run[:8]:
+        is_other_run = self.task_token != known.task_token and self.run != known.run
+        if is_other_run and tags_of(self.run)[0] == tags_of(known.run)[0]:
             return self.task_token > known.task_token
         return known.is_older_than(self.run, self.seq, self.hlc)

@@ -9,13 +9,27 @@ from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from itertools import pairwise
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from meshfold_core.errors import DecodeError
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.base.producer_keys import (
+    EARLIER_RUNS,
+    PRODUCER_PREFIX,
+    ROUTE_PREFIX,
+    ProducerKey,
+    SourceKey,
+    producer_key,
+    producer_key_of,
+    producer_of,
+    route_of,
+    run_key,
+    source_key,
+    subject_of,
+)
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState
 from meshfold_mesh.durable.offset_table import OffsetTable, keys_by_prefix
@@ -24,14 +38,13 @@ from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
 from meshfold_security.capacity import MESH_MEMBERS_MAX
+from meshfold_security.stamps import NO_STAMP, Stamp, first_stamp, stamp_ms
 
 __all__ = (
-    "EARLIER_RUNS",
     "ONE_ROUTE_SOURCES_MAX",
     "PRODUCERS_MAX",
     "SOURCES_MAX",
     "TABLES",
-    "TIMES",
     "PassedCount",
     "ReaderOffset",
     "SequenceRanges",
@@ -51,14 +64,10 @@ ONE_ROUTE_SOURCES_MAX: Final = 32_768
 ROUTE_SOURCES_MAX: Final = 512
 #: Maximum number of gaps per incarnation that can still be filled. Beyond that, the oldest is abandoned.
 GAPS_MAX: Final = 256
-#: A source named route tag + this + sender holds no sequence numbers, but the times of that sender's frames
-#: that have a producer id.
-TIMES: Final = b"times of"
-#: A source named route tag + this + producer holds the times of that producer's earlier runs, whose sequence
-#: numbers were evicted.
-EARLIER_RUNS: Final = b"runs of "
 #: Entries whose unfinished events an offset counts one by one. Further ones are added to the last.
 UNFINISHED_ENTRIES_MAX: Final = 64
+
+_Key = TypeVar("_Key", ProducerKey, SourceKey)
 
 
 class SequenceRanges(msgspec.Struct, array_like=True):
@@ -69,8 +78,8 @@ class SequenceRanges(msgspec.Struct, array_like=True):
     #: the store's number of the entry that was read last
     entry_seq: int = 0
     #: the hybrid clock of its writer at the earliest and at the latest batch
-    first_hlc: int = 0
-    last_hlc: int = 0
+    first_hlc: Stamp = NO_STAMP
+    last_hlc: Stamp = NO_STAMP
     #: The lowest number that was read and has to be read again, or 0 if there is none.
     unfinished: int = 0
     #: Whether a seek has skipped the following events, so that the next gap is not a loss.
@@ -122,14 +131,14 @@ class SequenceRanges(msgspec.Struct, array_like=True):
         if is_new_gap and len(ranges) > GAPS_MAX + 1:
             ranges[:2] = [(ranges[0][0], ranges[1][1])]
 
-    def is_after_snapshot(self, hlc: int) -> bool:
+    def is_after_snapshot(self, hlc: Stamp) -> bool:
         """Return whether a batch with this timestamp is new, whatever a snapshot says about its number.
 
         Any writer of the route can store a snapshot, but none can include what was signed afterwards.
         """
-        return 0 < self.snapshot_ms < hlc >> 16 and hlc > self.last_hlc
+        return 0 < self.snapshot_ms < stamp_ms(hlc) and hlc > self.last_hlc
 
-    def correct_snapshot(self, first: int, hlc: int) -> None:
+    def correct_snapshot(self, first: int, hlc: Stamp) -> None:
         """Remove the numbers from `first` on, if the batch that begins there `is_after_snapshot`."""
         if self.is_after_snapshot(hlc):
             self.ranges = [(low, min(high, first - 1)) for low, high in self.ranges if low < first]
@@ -168,7 +177,7 @@ class PassedCount(msgspec.Struct, array_like=True, frozen=True):
     #: when the entry `seq` was stored; 0 if that is not known
     time_ns: int = 0
     #: `ExpiredRun.hlc` and the number of the last event that was recovered from that run
-    recovered: tuple[int, int] | None = None
+    recovered: tuple[Stamp, int] | None = None
 
 
 def _sum_of(counts: Sequence[PassedCount]) -> PassedCount | None:
@@ -180,15 +189,20 @@ def _sum_of(counts: Sequence[PassedCount]) -> PassedCount | None:
     return PassedCount(min(generations, default=""), newest_seq, sum(count.events for count in counts))
 
 
-def _largest_route(table: dict[bytes, Any]) -> Collection[bytes]:
+def _largest_route(table: dict[_Key, Any]) -> Collection[_Key]:
     """Return the keys of the route with the most entries."""
-    return max(keys_by_prefix(table, 8).values(), key=len)
+    return max(keys_by_prefix(table, ROUTE_PREFIX).values(), key=len)
+
+
+def _earlier_runs(source: SourceKey) -> SourceKey:
+    """Return the source that holds the stamps of the evicted runs of the same producer."""
+    return source_key(route_of(source), run_key(EARLIER_RUNS, producer_of(source)))
 
 
 class UnfinishedRange(NamedTuple):
     """Consecutive events that were read, and must come again."""
 
-    source: bytes
+    source: SourceKey
     first: int
     last: int
     #: the entry that has them; 0 if they came from an outbox
@@ -203,8 +217,8 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     #: where the reader began, by the broker's clock: 0 at the first entry;
     #: None at the newest, until the voters have named it
     since_ns: int | None = 0
-    #: Keyed by route tag + producer + incarnation, with the most recently seen source last.
-    sources: dict[bytes, SequenceRanges] = {}
+    #: The most recently seen source is last.
+    sources: dict[SourceKey, SequenceRanges] = {}
     #: by address. A route is missing until the reader has come to an entry whose count it knows
     passed: dict[str, PassedCount] = {}
     #: all events that were missing since the reader began: expired, lost, or without a key
@@ -218,10 +232,10 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     rows: dict[str, tuple[int, int]] = {}
     #: by address: the events that were read from outboxes, and that `passed` does not count yet
     ahead: dict[str, int] = {}
-    #: by route tag + producer: the timestamp of the last progress report that was read from an outbox
-    reports: dict[bytes, int] = {}
-    #: by route tag + producer; see `GapDetector`
-    producers: dict[bytes, ProducerState] = {}
+    #: the timestamp of the last progress report that was read from an outbox
+    reports: dict[ProducerKey, Stamp] = {}
+    #: see `GapDetector`
+    producers: dict[ProducerKey, ProducerState] = {}
     #: by the address of a route with placeholders: the only matches that the reader gets
     partitions: dict[str, Partition] = {}
     #: By route tag: the last entry of a route that another partition had read beyond `stream_offset`, before
@@ -235,7 +249,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     #: `stream_offset`, it has passed the frames before the last one of each producer.
     read_ahead: StreamOffset = StreamOffset()
     #: By route tag: the newest timestamp of an evicted source. Earlier batches cannot be deduplicated.
-    evicted: dict[bytes, int] = {}
+    evicted: dict[bytes, Stamp] = {}
 
     def track_changes(self) -> None:
         """Make each table an `OffsetTable`. Idempotent."""
@@ -243,13 +257,18 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             if not isinstance(table := getattr(self, name), OffsetTable):
                 setattr(self, name, OffsetTable(table))
 
-    def runs_of(self, name: bytes) -> dict[bytes, SequenceRanges]:
-        """Return the sources of a producer, which is named by route tag + producer."""
-        return {source: self.sources[source] for source in keys_by_prefix(self.sources, 16).get(name, ())}
+    def runs_of(self, name: ProducerKey) -> dict[SourceKey, SequenceRanges]:
+        """Return the sources of a producer."""
+        return {
+            source: self.sources[source]
+            for source in keys_by_prefix(self.sources, PRODUCER_PREFIX).get(name, ())
+        }
 
-    def producers_of(self, tag: bytes) -> dict[bytes, ProducerState]:
+    def producers_of(self, tag: bytes) -> dict[ProducerKey, ProducerState]:
         """Return the entries of `producers` for the route with this tag."""
-        return {name: self.producers[name] for name in keys_by_prefix(self.producers, 8).get(tag, ())}
+        return {
+            name: self.producers[name] for name in keys_by_prefix(self.producers, ROUTE_PREFIX).get(tag, ())
+        }
 
     def check_invariants(self) -> None:
         """Assert that the numbers of each source are valid, and that the counts are within their bounds."""
@@ -263,7 +282,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         """The time and the number of the last entry that it has read of any route."""
         return max((read.time_ns, read.seq) for read in (self.stream_offset, *self.route_offsets.values()))
 
-    def set_producer(self, name: bytes, state: ProducerState) -> None:
+    def set_producer(self, name: ProducerKey, state: ProducerState) -> None:
         """Record the state of a producer. At the limit, the route with the most loses its older half."""
         producers = self.producers
         producers[name] = state
@@ -280,7 +299,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         It counts the missed events in those again. Call this on the result of `without`.
         """
         for batch in reversed(unfinished):
-            name = batch.route.addr.tag + batch.producer
+            name = producer_key(batch.route.addr.tag, batch.producer)
             if batch.states is not None and name in self.producers:
                 before, after = batch.states
                 if batch.count and self.has(batch.source, batch.first_seq, batch.first_seq):
@@ -300,13 +319,13 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             # Entries can have the same time. Their numbers begin again if the broker loses its stream.
             if report.seq and (report.stored_ns, report.seq) <= (read.time_ns, read.seq):
                 return True
-        name = report.route.addr.tag + report.producer
+        name = producer_key(report.route.addr.tag, report.producer)
         is_read = 0 < report.seq <= self.read_ahead.seq and name in self.producers
         if is_read and report.stored_ns < self.producers[name].stored_ns:
             return True
         return report.hlc <= self.reports.get(name, -1)
 
-    def has(self, source: bytes, first: int, last: int, hlc: int = 0) -> bool:
+    def has(self, source: SourceKey, first: int, last: int, hlc: Stamp = NO_STAMP) -> bool:
         """Return whether the reader has all these numbers of a source.
 
         :param hlc: the timestamp of their batch, if it is known
@@ -316,7 +335,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             return False
         return seen.leading(first, last) > last - first
 
-    def touch(self, source: bytes, route_sources_max: int = ONE_ROUTE_SOURCES_MAX) -> SequenceRanges:
+    def touch(self, source: SourceKey, route_sources_max: int = ONE_ROUTE_SOURCES_MAX) -> SequenceRanges:
         """Return the numbers of a source, to add to them at once."""
         sources = self.sources
         if (seen := sources.get(source)) is not None:
@@ -328,37 +347,37 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         seen = sources[source] = SequenceRanges()
         if len(sources) > min(route_sources_max, SOURCES_MAX):
             self.track_changes()
-            if len(own := keys_by_prefix(self.sources, 8)[source[:8]]) > route_sources_max:
+            if len(own := keys_by_prefix(self.sources, ROUTE_PREFIX)[route_of(source)]) > route_sources_max:
                 self._evict(next(iter(own)))
             elif len(sources) > SOURCES_MAX:
                 crowded = _largest_route(self.sources)
                 self._evict(next(iter(crowded if len(crowded) > ROUTE_SOURCES_MAX else sources)))
         return seen
 
-    def _evict(self, source: bytes) -> None:
+    def _evict(self, source: SourceKey) -> None:
         seen = self.sources.pop(source)
-        is_compacted = source[8:16] == EARLIER_RUNS
-        hlc = seen.last if is_compacted else seen.last_hlc
-        state = self.producers.get(source[:8] + source[16:] if is_compacted else source[:16], ProducerState())
+        is_compacted = producer_of(source) == EARLIER_RUNS
+        hlc = Stamp(seen.last) if is_compacted else seen.last_hlc
+        tag = route_of(source)
+        producer = subject_of(source) if is_compacted else producer_of(source)
+        state = self.producers.get(producer_key(tag, producer), ProducerState())
         if stored_ns := max(state.stored_ns, self.stream_offset.time_ns):
             # A false timestamp must not taint the other writers of its route for ever.
-            hlc = min(hlc, (stored_ns + CLOCK_SKEW_NS) // 10**6 << 16)
-        if hlc > self.evicted.get(source[:8], 0):
-            self.evicted[source[:8]] = hlc
+            hlc = min(hlc, first_stamp((stored_ns + CLOCK_SKEW_NS) // 10**6))
+        if hlc > self.evicted.get(tag, 0):
+            self.evicted[tag] = hlc
 
     def may_repeat(self, batch: Batch) -> bool:
         """Return whether a batch that seems new may be a duplicate, because sources were evicted."""
         return batch.hlc <= self.evicted.get(batch.route.addr.tag, -1)
 
-    def is_of_earlier_run(self, source: bytes, hlc: int) -> bool:
+    def is_of_earlier_run(self, source: SourceKey, hlc: Stamp) -> bool:
         """Return whether a batch with this timestamp belongs to a run of the source that was read and then
         evicted.
         """
-        return source not in self.sources and self.has(
-            source[:8] + EARLIER_RUNS + source[8:16], hlc, hlc, hlc
-        )
+        return source not in self.sources and self.has(_earlier_runs(source), hlc, hlc, hlc)
 
-    def compact_earlier_runs(self, source: bytes, until_ms: int | None = None) -> None:
+    def compact_earlier_runs(self, source: SourceKey, until_ms: int | None = None) -> None:
         """Keep the numbers of the newest runs of a source's producer,
         and of the others only the time that they cover.
 
@@ -367,11 +386,11 @@ class ReaderOffset(msgspec.Struct, array_like=True):
 
         :param until_ms: runs that end after this time are kept, too
         """
-        gaps = [gap for gap in self.producers.get(source[:16], ProducerState()).gaps if gap.ends]
-        runs = [(seen.last_hlc, other) for other, seen in self.runs_of(source[:16]).items()]
+        gaps = [gap for gap in self.producers.get(producer_key_of(source), ProducerState()).gaps if gap.ends]
+        runs = [(seen.last_hlc, other) for other, seen in self.runs_of(producer_key_of(source)).items()]
         for _, other in sorted(runs)[:-RUNS_MAX]:
             seen = self.sources[other]
-            is_ahead = until_ms is not None and seen.last_hlc >> 16 > until_ms
+            is_ahead = until_ms is not None and stamp_ms(seen.last_hlc) > until_ms
             if (
                 other == source
                 or is_ahead
@@ -380,7 +399,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
                 continue
             del self.sources[other]
             if seen.last_hlc:
-                times = self.touch(source[:8] + EARLIER_RUNS + source[8:16])
+                times = self.touch(_earlier_runs(source))
                 is_adjacent = times.last and all(gap.hlc <= times.last for gap in gaps)
                 times.add(min(times.last, seen.first_hlc) if is_adjacent else seen.first_hlc, seen.last_hlc)
 
@@ -389,14 +408,14 @@ class ReaderOffset(msgspec.Struct, array_like=True):
 
         They are in the order of their entries.
         """
-        spans: dict[bytes, list[tuple[int, int]]] = {}
+        spans: dict[SourceKey, list[tuple[int, int]]] = {}
         entries: dict[tuple[bytes, int], int] = {}
         entry_seq = 0
         for events in unfinished:
             spans.setdefault(events.source, []).append((events.first, events.last))
             if len(entries) < UNFINISHED_ENTRIES_MAX:
                 entry_seq = events.entry_seq
-            entry = events.source[:8], entry_seq
+            entry = route_of(events.source), entry_seq
             entries[entry] = entries.get(entry, 0) + events.last - events.first + 1
         sources = self.sources.copy()
         for source, lacking in spans.items():
@@ -478,7 +497,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         stored_ms = max(1, stored_ns // 10**6)
         for seen in self.sources.values():
             seen.snapshot_ms = seen.snapshot_ms if 0 < seen.snapshot_ms < stored_ms else stored_ms
-            seen.last_hlc = 0
+            seen.last_hlc = NO_STAMP
 
     def merge(self, other: ReaderOffset) -> None:
         """Add the event numbers of another offset."""

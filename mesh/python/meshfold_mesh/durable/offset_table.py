@@ -122,7 +122,7 @@ class OffsetTable(dict[K, V]):
             return TableVersion(self._journal, len(self._journal))
         return original._replace(diverged=(*original.diverged, *self._journal))
 
-    def index(self, length: int) -> Mapping[K, Collection[K]]:
+    def index(self, length: int) -> Mapping[Any, Collection[K]]:
         """See `keys_by_prefix`. The result follows later changes."""
         if length not in self._indexes:
             index = self._indexes[length] = {}
@@ -131,7 +131,7 @@ class OffsetTable(dict[K, V]):
         return self._indexes[length]
 
 
-def keys_by_prefix(table: dict[bytes, V], length: int) -> Mapping[bytes, Collection[bytes]]:
+def keys_by_prefix(table: dict[K, V], length: int) -> Mapping[bytes, Collection[K]]:
     """Return the keys of a table in their order, grouped by their first `length` bytes."""
     return (table if isinstance(table, OffsetTable) else OffsetTable(table)).index(length)
 

@@ -15,6 +15,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.durable.entry import ProducerId
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.field_types import Int64
+from meshfold_security.stamps import NO_STAMP, Stamp
 
 __all__ = ("BLOCK_BYTES_MIN", "HASH_BYTES", "SUMMARY", "BlockEvents", "BlockSummary", "key_hash")
 
@@ -65,7 +66,7 @@ class BlockSummary(msgspec.Struct, array_like=True):
     #: the bounds of the event times, and the highest timestamp of a frame
     min_ns: Int64 = 2**63 - 1
     max_ns: Int64 = -(2**63)
-    max_hlc: Count = 0
+    max_hlc: Annotated[Stamp, msgspec.Meta(ge=0, le=2**63 - 1)] = NO_STAMP
     events: list[BlockEvents] = []
     #: the concatenated hashes of the full keys; None if they are not included
     keys: bytes | None = None

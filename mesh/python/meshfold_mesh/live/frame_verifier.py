@@ -26,6 +26,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_security import Opened, Opener
 from meshfold_security.frame import FIRST_SEQ, HLC, N_EVENTS, SENDER, SENDER_TAG
+from meshfold_security.stamps import Stamp, stamp_ms
 
 __all__ = ("FrameVerifier",)
 
@@ -81,7 +82,7 @@ class FrameVerifier:
         if frame[SENDER] not in self._shedders and len(self._shedders) >= LARGE_PRODUCERS_MAX:
             self._shedders.clear()
         lateness = self._shedders.setdefault(frame[SENDER], LoadShedder())
-        sent_ms = int.from_bytes(frame[HLC]) >> 16
+        sent_ms = stamp_ms(Stamp(int.from_bytes(frame[HLC])))
         return lateness.skips(int.from_bytes(frame[FIRST_SEQ]), sent_ms, len(frame), self._clock.mono_ms())
 
     def take(self, message: Message) -> None:

@@ -17,6 +17,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_security import EventFrame
 from meshfold_security.seal import BatchFields
+from meshfold_security.stamps import Stamp, stamp_ms
 
 __all__ = ("FrameWriter",)
 
@@ -64,7 +65,7 @@ class FrameWriter:
         #: events that were too large even for chunks
         self.too_large = 0
 
-    def write(self, batch: Any, stamp: int) -> bool:
+    def write(self, batch: Any, stamp: Stamp) -> bool:
         """Encrypt, sign and publish a batch. Return False if it is too large; readers then see a gap."""
         try:
             frames, metadata = self._sealed(batch, stamp)
@@ -94,10 +95,10 @@ class FrameWriter:
         return self._sealer.standing(self._route.addr)
 
     def _publish(
-        self, subject: str, data: bytes, last_seq: int, stamp: int, headers: dict[str, str] | None = None
+        self, subject: str, data: bytes, last_seq: int, stamp: Stamp, headers: dict[str, str] | None = None
     ) -> None:
         self._transport.send(subject, data, headers=headers)
-        self._sent.add(SentFrame(subject, data, last_seq, stamp >> 16))
+        self._sent.add(SentFrame(subject, data, last_seq, stamp_ms(stamp)))
 
     def metadata_requested(self) -> None:
         """Start sending metadata, because a reader has requested it and its heartbeat may still be in
@@ -111,7 +112,7 @@ class FrameWriter:
             return True
         return self._audience.wants_metadata(self._route.addr.text)
 
-    def _sealed(self, batch: Any, stamp: int) -> tuple[list[EventFrame], Callable[[], EventFrame]]:
+    def _sealed(self, batch: Any, stamp: Stamp) -> tuple[list[EventFrame], Callable[[], EventFrame]]:
         """Return the frame or chunks of a batch, and a function that creates its metadata frame.
 
         :raises TooLarge: if the batch is too large even for chunks

@@ -33,6 +33,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.live import LiveStart
 from meshfold_mesh.protocol.records import Tally
 from meshfold_mesh.rpc.write_server import WriteServer
+from meshfold_security.stamps import NO_STAMP, stamp_ms
 
 __all__ = ("OutgoingBridge",)
 
@@ -254,8 +255,8 @@ class OutgoingBridge(Publisher):
 
     def _send_frame(self) -> bool:
         """Send the next batch. Return False if there is none, or it may not be sent now."""
-        stamp = 0 if self._on_demand else self._clock.stamp()
-        if stamp and not (self._transport.connected and self._rule.may_seal(self.route, stamp >> 16)):
+        stamp = NO_STAMP if self._on_demand else self._clock.stamp()
+        if stamp and not (self._transport.connected and self._rule.may_seal(self.route, stamp_ms(stamp))):
             if self._retry is None and self._queue.tap.pending:
                 self._retry = self._scope.call_later(RETRY_S, self._retry_send)
             return False

@@ -23,6 +23,7 @@ from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, max_age_ns
 from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.base.producer_keys import run_key
 from meshfold_mesh.consumers.checkpoints.outputs import BATCH_BYTES_MAX, Outputs
 from meshfold_mesh.durable.entry import EntryHeader, ProducerId
 from meshfold_mesh.durable.history.used_numbers import UsedNumbers
@@ -291,7 +292,7 @@ class Appender:
             await output.used.update(PAUSE_S, is_required=not continues)
         if producer_id.group:
             self._report_unreadable(route, output.used)
-        run = producer_id.producer(self._graph.producer) + producer_id.incarnation
+        run = run_key(producer_id.producer(self._graph.producer), producer_id.incarnation)
         highest = max([output.used.highest.get(run, 0), *(last for _, last in known.digests)])
         if highest < numbers[0]:
             return {}

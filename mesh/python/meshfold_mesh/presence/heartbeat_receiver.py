@@ -35,6 +35,7 @@ from meshfold_mesh.protocol.limits import HEARTBEAT_BYTES
 from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta, Tally, decode
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_security import Header, Identity, Opener, StartRecord
+from meshfold_security.stamps import first_stamp, stamp_ms
 
 __all__ = ("HeartbeatReceiver",)
 
@@ -186,7 +187,7 @@ class HeartbeatReceiver:
             raise FrameRejected("revoked", f"{followed.sender.name} was retired")
         try:
             self._opener.starts.check(
-                followed.sender.tag, followed.incarnation, now_ms << 16, now_ms, mono_ms
+                followed.sender.tag, followed.incarnation, first_stamp(now_ms), now_ms, mono_ms
             )
         except FrameRejected:
             # Only a signed timestamp can show whether the pulse was late or a clone is running.
@@ -208,7 +209,7 @@ class HeartbeatReceiver:
             return
         header, heartbeat = self._open(message, sender, introduced.sealed)
         followed = self._followed.get(message.subject)
-        signed_ms = header.hlc >> 16
+        signed_ms = stamp_ms(header.hlc)
         if followed is not None and followed.incarnation != header.incarnation:
             followed = None
         if not heartbeat.base:
@@ -309,7 +310,7 @@ class HeartbeatReceiver:
         if opened.header.kind != FrameKind.HEARTBEAT or opened.sender.tag != sender.tag:
             raise FrameRejected("kind", "not this node's heartbeat")
         self._charge(sender, len(sealed))
-        self._clock_check.observe(sender, opened.header.hlc >> 16)
+        self._clock_check.observe(sender, stamp_ms(opened.header.hlc))
         me.clock.witness(opened.header.hlc)
         heartbeat = decode(opened.body, Heartbeat)
         if heartbeat.name != sender.name:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from meshfold_mesh.base.producer_keys import RunKey
 from meshfold_mesh.protocol.call import Record
+from meshfold_security.stamps import Stamp
 
 __all__ = ("ExpiredRun",)
 
@@ -13,7 +15,6 @@ class ExpiredRun(Record, frozen=True, array_like=True):
     An outbox is sent in order, so a later entry with events up to this frame is a copy of an expired one.
     """
 
-    #: producer + incarnation
-    source: bytes
+    source: RunKey
     last_seq: int
-    hlc: int
+    hlc: Stamp

@@ -9,6 +9,7 @@ import msgspec
 from meshfold_core.record_codec import EarlierShape, VersionedCodec
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_mesh.protocol.producer_groups import GROUPS_MAX
+from meshfold_security.stamps import Stamp, stamp_ns
 
 __all__ = (
     "CONFIRMED_MAX",
@@ -53,9 +54,9 @@ RETIREMENTS: Final = VersionedCodec(
 )
 
 
-def complete_until_ns(hlc: int, stored_ns: int) -> int:
+def complete_until_ns(hlc: Stamp, stored_ns: int) -> int:
     """Return until when a retirement leaves no gap, if the last frame of a producer says that it stops.
 
     The frame may have been stored, or stored again, long after it was signed.
     """
-    return min((hlc >> 16) * 10**6, stored_ns) + STOPPED_NS
+    return min(stamp_ns(hlc), stored_ns) + STOPPED_NS

@@ -16,6 +16,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.base.producer_keys import SourceKey, run_key, source_key
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.client.vouchers import Vouchers
@@ -287,8 +288,8 @@ class FrameCollector:
         A frame is encrypted only once, so its counter identifies it on every path.
         """
         cursor = self._cursor
-        source = bytes.fromhex(site) + header.sender_tag + header.incarnation
-        frames = cursor.frames.touch(source + header.generation.to_bytes(4), RUNS_MAX)
+        source = source_key(bytes.fromhex(site), run_key(header.sender_tag, header.incarnation))
+        frames = cursor.frames.touch(SourceKey(source + header.generation.to_bytes(4)), RUNS_MAX)
         number = header.frame_ctr // 2 + 1
         if frames.leading(number, number):
             return False

@@ -47,6 +47,7 @@ from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS
 from meshfold_mesh.voter.raft.transport import raft_id
 from meshfold_mesh.voter.store.store_catalog import heads_after_rebuild
 from meshfold_security import Authority, Epochs, KeyRotation, KeyStore, KeyTree, PolicyRecord, voters_hash
+from meshfold_security.stamps import first_stamp
 from meshfold_security.voter_list import Voter, VoterList
 
 __all__ = (
@@ -120,7 +121,7 @@ def rebuild(
         )
         # The original of a backup may have started again. Inserting an incarnation keeps this copy from being
         # treated as its clone.
-        own.store.restart_state.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
+        own.store.restart_state.begin(own.keys, context.cluster, os.urandom(8), first_stamp(now_ms))
         voter.authority.save_recovery_login(lock)
         write_group(folder / "raft", raft_id(own.identity.tag), voter.state, voter.term + 1)
         voter.known.take(VoterState(voters.encode()))

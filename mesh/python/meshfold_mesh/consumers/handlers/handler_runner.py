@@ -21,6 +21,7 @@ from meshfold_core.errors import GrantDenied, MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import run_key, source_key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.commands import (
@@ -574,7 +575,7 @@ class HandlerRunner(TaskRunner):
         letters = [letter for letter in self.dead.redriven() if letter.id == command.event]
         if letters:
             self._renew_letter(letters[0], "an operator has skipped it", 0)
-        elif any(offset.has(tag + producer + incarnation, seq, seq) for tag in tags):
+        elif any(offset.has(source_key(tag, run_key(producer, incarnation)), seq, seq) for tag in tags):
             return CommandResult(command.id, refusal=f"it has already processed the event {command.event}")
         else:
             head.skipped = [*head.skipped, command.event][-SKIPPED_MAX:]

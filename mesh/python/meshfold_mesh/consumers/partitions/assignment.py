@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from meshfold_core.model.event import Event
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.base.producer_keys import TIMES, SourceKey, producer_of
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.offset import TIMES, ReaderOffset, SequenceRanges
+from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
 
 __all__ = (
     "ASSIGNMENT",
@@ -42,12 +43,12 @@ def has_run(saved: Mapping[str, bytes]) -> bool:
     return any(name != ASSIGNMENT for name in saved)
 
 
-def event_numbers(offset: ReaderOffset) -> dict[bytes, list[tuple[int, int]]]:
+def event_numbers(offset: ReaderOffset) -> dict[SourceKey, list[tuple[int, int]]]:
     """Return the sequence number ranges that determine which events are new for an offset."""
     return {
         source: seen.ranges
         for source, seen in offset.sources.items()
-        if seen.ranges and source[8:16] != TIMES
+        if seen.ranges and producer_of(source) != TIMES
     }
 
 
@@ -75,7 +76,7 @@ def _progress(offset: ReaderOffset) -> tuple[int, int]:
 def common_offset(offsets: Sequence[ReaderOffset]) -> ReaderOffset:
     """Return an offset that covers only the events that all of these offsets cover."""
     slowest = min(offsets, key=_progress)
-    sources: dict[bytes, SequenceRanges] = {}
+    sources: dict[SourceKey, SequenceRanges] = {}
     for source, seen in slowest.sources.items():
         ranges = seen.ranges
         for offset in offsets:
@@ -88,7 +89,7 @@ def common_offset(offsets: Sequence[ReaderOffset]) -> ReaderOffset:
     return replace(slowest, sources=sources)
 
 
-def _has_passed(offset: ReaderOffset, source: bytes, seen: SequenceRanges, slowest: ReaderOffset) -> bool:
+def _has_passed(offset: ReaderOffset, source: SourceKey, seen: SequenceRanges, slowest: ReaderOffset) -> bool:
     has_skipped = (offset.since_ns or 0) > slowest.stream_offset.time_ns
     return has_skipped or offset.is_of_earlier_run(source, seen.last_hlc)
 

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from meshfold_core.model.address import Address
+from meshfold_mesh.base.producer_keys import route_of
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.partition import Partition
@@ -56,12 +57,16 @@ def _with_routes(offset: ReaderOffset, addresses: Collection[Address], *, keep: 
     tags = {address.tag for address in addresses}
     return replace(
         offset,
-        sources={source: seen for source, seen in offset.sources.items() if (source[:8] in tags) == keep},
+        sources={
+            source: seen for source, seen in offset.sources.items() if (route_of(source) in tags) == keep
+        },
         passed={text: count for text, count in offset.passed.items() if (text in texts) == keep},
         unclaimed={text: count for text, count in offset.unclaimed.items() if (text in texts) == keep},
         again=[entry for entry in offset.again if (entry[0] in tags) == keep],
         first_keys={text: epochs for text, epochs in offset.first_keys.items() if (text in texts) == keep},
-        producers={name: state for name, state in offset.producers.items() if (name[:8] in tags) == keep},
+        producers={
+            name: state for name, state in offset.producers.items() if (route_of(name) in tags) == keep
+        },
         evicted={tag: hlc for tag, hlc in offset.evicted.items() if (tag in tags) == keep},
         route_offsets={tag: read for tag, read in offset.route_offsets.items() if (tag in tags) == keep},
     )

@@ -35,6 +35,7 @@ from meshfold_mesh.durable.reading.unread_events import (
     StoredTimes,
 )
 from meshfold_mesh.protocol.store import SIZE_BYTES, RouteState, StreamOffset
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("PartitionReader", "PartitionSlice")
 
@@ -362,7 +363,7 @@ class PartitionReader:
         split = next(filter(self._is_own, self._queue), None)
         if split is None:
             return self._reader.log_reader.lag()
-        return Lag(round(max(0, self._group.now_ms() - (split.batch.hlc >> 16)) / 1e3, 1))
+        return Lag(round(max(0, self._group.now_ms() - stamp_ms(split.batch.hlc)) / 1e3, 1))
 
     # Checkpoints
 

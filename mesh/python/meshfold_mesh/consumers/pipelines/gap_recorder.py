@@ -9,6 +9,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.producer_keys import ProducerKey, producer_key, producer_of
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords
@@ -66,26 +67,23 @@ class GapRecorder:
         routes = self._routes({tag for tag, *_ in gaps}) if gaps else {}
         keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self._task.keeps_late_events()
         live = {route.tag for route in self._spec.live_inputs}
-        newest = {(tag + producer, gap.id): gap for tag, producer, gap in gaps}
+        newest = {(producer_key(tag, producer), gap.id): gap for tag, producer, gap in gaps}
         silent = {name for (name, _), gap in newest.items() if gap.cause == _OFFLINE and not gap.is_filled}
         for tag, producer, gap in gaps:
-            if (
-                tag + producer in silent
-                and gap.cause == _OFFLINE
-                and newest[tag + producer, gap.id].is_filled
-            ):
+            name = producer_key(tag, producer)
+            if name in silent and gap.cause == _OFFLINE and newest[name, gap.id].is_filled:
                 # No events have arrived: a later stage withdraws its gap, because an earlier one has it.
-                self._records.remove(tag + producer, gap.id, seen_since_ns=0)
+                self._records.remove(name, gap.id, seen_since_ns=0)
                 continue
             is_published = gap.until_ns is None or gap.until_ns >= self._since_ns
             if not is_published:
                 # It may have ended later when this replay recorded it.
-                self._records.remove(tag + producer, gap.id, seen_since_ns=self._began_ns)
+                self._records.remove(name, gap.id, seen_since_ns=self._began_ns)
             # Otherwise a pipeline upstream has dropped the events, so they are not in the input.
             is_own = gap.root == producer
             if is_published and not (keeps_late and is_own and gap.cause == "late"):
                 is_stored = is_own and gap.cause in LATE and tag not in live and self._is_awaited(gap)
-                self.add(tag + producer, gap, routes.get(tag), is_stored=is_stored)
+                self.add(name, gap, routes.get(tag), is_stored=is_stored)
         self._add_marks(outputs)
         self._records.drop_harmless()
 
@@ -101,10 +99,10 @@ class GapRecorder:
         """Return whether a replay waits for late events. It does not for the times of an unset clock."""
         return late.until_ns is None or late.until_ns >= CLOCK_SET_NS or assigns_times(self._graph)
 
-    def add(self, name: bytes, gap: Gap, route: Route[Any] | None, *, is_stored: bool) -> None:
+    def add(self, name: ProducerKey, gap: Gap, route: Route[Any] | None, *, is_stored: bool) -> None:
         """Record one gap.
 
-        :param name: the tags of its route and its producer, if it has them
+        :param name: its route and its producer. It is empty if the gap has none
         :param is_stored: whether the input has its events
         """
         finding: Finding = "repeated" if self._recomputes else "stored" if is_stored else "missing"
@@ -122,14 +120,14 @@ class GapRecorder:
             device = self._inputs.given(route).addr.device_of(route.addr)
         return device or ""
 
-    def _node(self, name: bytes, gap: Gap) -> str:
+    def _node(self, name: ProducerKey, gap: Gap) -> str:
         """Return the node that has published the events of a gap, also behind other pipelines."""
-        if gap.root and gap.root != name[8:] and (root := self._name_of(gap.root)) != gap.root.hex():
+        if gap.root and gap.root != producer_of(name) and (root := self._name_of(gap.root)) != gap.root.hex():
             return root
         offset = self._offset.offset
         known = None if offset is None else offset.producers.get(name)
         # A consumer is a producer of its own, whichever node runs it.
-        return (known.name or "") if known is not None and known.writer == name[8:] else ""
+        return (known.name or "") if known is not None and known.writer == producer_of(name) else ""
 
     def _add_marks(self, outputs: Sequence[OutputBatch]) -> None:
         now_ns = self._now_ns()

@@ -18,6 +18,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.base.producer_keys import run_key, source_key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.commit_interval import CommitInterval
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
@@ -395,7 +396,9 @@ class GraphRunner(TaskRunner):
         """See `TaskRunner.read_offset`."""
         for port in self.spec.remote_ports:
             if not port.is_output and port.route.address == asked.route:
-                seen = self.inputs.offset().sources.get(port.route.tag + asked.producer + asked.incarnation)
+                seen = self.inputs.offset().sources.get(
+                    source_key(port.route.tag, run_key(asked.producer, asked.incarnation))
+                )
                 full = [] if self.task.has_room() else [own for own in self.task.windows if own.is_full]
                 waits_for = sorted({name for window in full for name in window.waits_for})
                 return ReadOffset(

@@ -21,6 +21,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.producer_keys import ProducerKey
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.gap_recorder import GapRecorder
@@ -278,7 +279,9 @@ class RebuildGaps:
                 record = Gap(_CAUSE, since_ns, until_ns, id=gap_id, is_filled=gap.is_filled)
                 # Such a gap stands for input that only an operator may have replayed.
                 is_stored = gap.address == ALL_INPUTS and not self._spec.live_inputs
-                self._recorder.add(b"", record, self._inputs.get(gap.address), is_stored=is_stored)
+                self._recorder.add(
+                    ProducerKey(b""), record, self._inputs.get(gap.address), is_stored=is_stored
+                )
             else:
                 self._recorder.remove(gap_id)
             for address, first_ns in () if gap.is_filled else self._outputs(gap).items():
@@ -315,7 +318,9 @@ class RebuildGaps:
                 continue
             del affected[output.address]
             only_input = spec.inputs[0] if len(spec.inputs) == 1 else None
-            self._recorder.add(b"", Gap(_CAUSE, result.time, result.time), only_input, is_stored=False)
+            self._recorder.add(
+                ProducerKey(b""), Gap(_CAUSE, result.time, result.time), only_input, is_stored=False
+            )
             if route in spec.reported_outputs:
                 reports.append(report_batch(route, event_gap(result, _CAUSE)))
         return reports

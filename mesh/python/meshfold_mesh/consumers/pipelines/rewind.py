@@ -18,16 +18,18 @@ import msgspec
 
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.producer_keys import EARLIER_RUNS, TIMES, producer_of, route_of
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_mesh.durable.offset import EARLIER_RUNS, TIMES, ReaderOffset
+from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.member.route_claims import parse_address
+from meshfold_security.stamps import Stamp, stamp_end_ns
 
 __all__ = ("Rewind",)
 
 
-def _ns_after(hlc: int) -> int:
-    return min(END_OF_TIME_NS, ((hlc >> 16) + 1) * 10**6)
+def _ns_after(hlc: Stamp) -> int:
+    return min(END_OF_TIME_NS, stamp_end_ns(hlc))
 
 
 class Rewind(msgspec.Struct, array_like=True):
@@ -88,8 +90,8 @@ class Rewind(msgspec.Struct, array_like=True):
                 seen.ranges
                 # Otherwise the task has never read an event of it, as when it could not decrypt them.
                 and (seen.last_hlc or seen.snapshot_ms)
-                and (address := addresses.get(source[:8])) is not None
-                and source[8:16] not in (TIMES, EARLIER_RUNS)
+                and (address := addresses.get(route_of(source))) is not None
+                and producer_of(source) not in (TIMES, EARLIER_RUNS)
                 and not (
                     read.has(source, seen.last, seen.last) or read.is_of_earlier_run(source, seen.last_hlc)
                 )
@@ -100,5 +102,5 @@ class Rewind(msgspec.Struct, array_like=True):
 
     def unreadable(self, read: ReaderOffset, inputs: Sequence[Route[Any]]) -> set[str]:
         """Return the addresses on which a reader could not decrypt the last events of a producer."""
-        tags = {name[:8] for name, producer in read.producers.items() if producer.skipped}
+        tags = {route_of(name) for name, producer in read.producers.items() if producer.skipped}
         return {address for tag, address in self._addresses(inputs).items() if tag in tags}

@@ -12,6 +12,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.commands import input_counts, moved, skipped_events
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_ns
@@ -248,7 +249,7 @@ class Rewinder:
             (addresses[tag], producer)
             for tag, producer in sorted(waiting)
             if tag in addresses
-            and (known := passed.producers.get(tag + producer))
+            and (known := passed.producers.get(producer_key(tag, producer)))
             and known.stored_ns <= self._now_ns - SILENT_NS
             and expired_ns
         ]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import producer_of
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import holds_events
@@ -38,7 +39,7 @@ def plan_stop_report(
         share = context.durable.shared(route.address)
         if share is None or not share.reporter.has_only_stopped_sources:
             return False
-        producers = {name[8:] for name in offset.producers_of(route.addr.tag)}
+        producers = {producer_of(name) for name in offset.producers_of(route.addr.tag)}
         return share.outbox.written >= share.outbox.last_batch and producers <= {me.identity.tag}
 
     dependencies = Dependencies(state.graph)

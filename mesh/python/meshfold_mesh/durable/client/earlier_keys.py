@@ -21,6 +21,7 @@ from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.rules.verbs import spell
 from meshfold_security import Header, Keyring
 from meshfold_security.epochs import unpack_vector
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("EarlierKeys", "KeyResult")
 
@@ -94,7 +95,9 @@ class EarlierKeys:
     def refusal(self, route: Route[Any], header: Header) -> GrantDenied:
         """Return the error for a frame that predates this node's permission."""
         identity = self._me.identity
-        day = time.strftime("%Y-%m-%d", time.gmtime(min(header.hlc >> 16, self._me.clock.now_ms()) // 1000))
+        day = time.strftime(
+            "%Y-%m-%d", time.gmtime(min(stamp_ms(header.hlc), self._me.clock.now_ms()) // 1000)
+        )
         # A grant to read from a given time provides no key that started earlier, regardless of what may be
         # replayed.
         actions = (Action.META_READ, Action.PAYLOAD_OPEN)

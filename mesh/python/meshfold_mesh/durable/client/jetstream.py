@@ -26,6 +26,7 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.transport.patient_timer import PatientTimer
+from meshfold_security.stamps import first_stamp
 
 __all__ = (
     "NO_CONSUMER",
@@ -251,7 +252,9 @@ class JetStream:
         me = self._me
         digest = hashlib.sha256(data).digest()
         # The times of start records rise even if the clock is set back.
-        self._run = self._run or (me.start_record.hlc if me.start_record is not None else me.started_ms << 16)
+        self._run = self._run or (
+            me.start_record.hlc if me.start_record is not None else first_stamp(me.started_ms)
+        )
         if declared.last_run > self._run:
             # Another copy of this node started later, and was rejected or has stopped. Lower labels would
             # count as duplicates.

@@ -11,6 +11,7 @@ from meshfold_core.ports.transport import Message
 from meshfold_mesh.durable.entry import REFILL_HEADER, unpack
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_security import Header
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("StreamMessage", "delivery_of")
 
@@ -49,7 +50,7 @@ class StreamMessage(NamedTuple):
         """
         stored_ms = self.time_ns // 1_000_000
         try:
-            return min(stored_ms, Header.parse(unpack(self.data)[frame]).hlc >> 16)
+            return min(stored_ms, stamp_ms(Header.parse(unpack(self.data)[frame]).hlc))
         except FrameRejected:
             return stored_ms
 

@@ -30,6 +30,7 @@ from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareResponse, Retention
 from meshfold_security import Header
 from meshfold_security.linked_frames import link_to
+from meshfold_security.stamps import NO_STAMP, Stamp, last_stamp
 
 __all__ = ("BrokerReceipt", "Outbox", "load_rows", "longest_age_s")
 
@@ -65,7 +66,7 @@ class _Progress(msgspec.Struct):
     confirmed: int = 0
     receipts: list[BrokerReceipt] = []
     #: for when every row was evicted
-    stamp: int = 0
+    stamp: Stamp = NO_STAMP
     #: a row, and `Outbox.position` after it
     position: tuple[int, ProducerPosition] = (0, ProducerPosition())
     corrections: tuple[tuple[int, int], ...] = ()
@@ -121,7 +122,7 @@ class Outbox:
         self._recent: deque[Row] = deque()
         self._recent_bytes = 0
         #: the timestamp of the last events, of whichever run
-        self.stamp = 0
+        self.stamp = NO_STAMP
         #: the last event that this node has published on the route, if this is the outbox of those
         self.position = ProducerPosition()
         #: see `record_correction`
@@ -176,7 +177,7 @@ class Outbox:
         last, self.rows.events, self.size_bytes, _ = await self.rows.store.totals(self.rows.name)
         newest = await self.rows.store.rows(self.rows.name, last - 1, 1)
         # A row has only the milliseconds of its timestamp.
-        self.stamp = max([progress.stamp, *((row.at_ms << 16) + 0xFFFF for row in newest)])
+        self.stamp = max([progress.stamp, *(last_stamp(row.at_ms) for row in newest)])
         self.last_batch = max(last, self.sent)
         if newest and is_report(newest[0]) and last >= self.sent:
             self.last_batch, _ = await self.rows.store.last_events(self.rows.name)

@@ -15,6 +15,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.durable.disk.local_rows import LocalRows
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
+from meshfold_security.stamps import Stamp, stamp_ms
 
 __all__ = ("Restore", "Restores")
 
@@ -93,7 +94,7 @@ class Restores:
         has_other_run = last_run > me.store.restart_state.previous_start_hlc
         if not has_other_run and (sends_early or not last_row_ms):
             return None
-        stored_ms = last_row_ms or last_run >> 16
+        stored_ms = last_row_ms or stamp_ms(Stamp(last_run))
         image_ms = max([await _last_row_ms(rows, stored_ms) for rows in outboxes])
         if image_ms == stored_ms:
             return None

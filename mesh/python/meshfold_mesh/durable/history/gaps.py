@@ -18,6 +18,7 @@ from meshfold_core.history.gap import Gap
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import RunKey, run_key, source_key, tags_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.index import Block
 from meshfold_mesh.durable.history.reported_gaps import ReportedGaps
@@ -28,6 +29,7 @@ from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_native import batch_times
 from meshfold_security import Header
+from meshfold_security.stamps import stamp_end_ns
 
 __all__ = ("HistoryGaps",)
 
@@ -50,8 +52,8 @@ class _Span(msgspec.Struct, array_like=True):
 class HistoryGaps(msgspec.Struct, array_like=True):
     """The events that one query has seen, from which the missing ones follow."""
 
-    #: by the text of the route, and by producer + incarnation
-    runs: dict[str, dict[bytes, list[_Span]]] = {}
+    #: by the text of the route, and by run
+    runs: dict[str, dict[RunKey, list[_Span]]] = {}
     #: by the text of the route: the first entry that is stored, and its event time
     oldest: dict[str, tuple[int, Int64]] = {}
     #: by the text of the route: the number of events that do not fit the schema, and the bounds of their
@@ -88,22 +90,22 @@ class HistoryGaps(msgspec.Struct, array_like=True):
         self._record_entry(batch.route, batch.seq, first_ns)
         if batch.gaps and batch.loss_reason == "site_expired":
             self._record_dropped(batch)
-        self._add(batch.route, batch.producer + batch.incarnation, span)
+        self._add(batch.route, run_key(batch.producer, batch.incarnation), span)
 
     def _record_dropped(self, batch: Batch) -> None:
         route = batch.route.text
         runs = self.runs.get(route, {})
-        ends_ns = [spans[-1].last_ns for run, spans in runs.items() if run.startswith(batch.producer)]
+        ends_ns = [spans[-1].last_ns for run, spans in runs.items() if tags_of(run)[0] == batch.producer]
         lost_ns = [gap.until_ns for gap in batch.gaps if gap.cause == "lost" and gap.until_ns is not None]
-        if ends_ns and lost_ns and batch.producer + batch.incarnation not in runs:
+        if ends_ns and lost_ns and run_key(batch.producer, batch.incarnation) not in runs:
             times_ns = [max(ends_ns), *lost_ns, *self.dropped.get(route, ())]
             self.dropped[route] = min(times_ns), max(times_ns)
 
     def record_unreadable(self, route: Route[Any], header: Header) -> None:
         """Record a frame whose key this node does not get."""
         last_seq = header.first_seq + header.n_events - 1
-        span = _Span(header.first_seq, last_seq, None, min(((header.hlc >> 16) + 1) * 10**6, 2**63 - 1))
-        self._add(route, header.sender_tag + header.incarnation, span)
+        span = _Span(header.first_seq, last_seq, None, min(stamp_end_ns(header.hlc), 2**63 - 1))
+        self._add(route, run_key(header.sender_tag, header.incarnation), span)
 
     def record_skipped(self, block: Block, expired_seq: int) -> None:
         """Record the events of a block that the query did not need."""
@@ -113,12 +115,12 @@ class HistoryGaps(msgspec.Struct, array_like=True):
             self._record_entry(block.route, summary.first_seq, time_ns)
         for events in summary.events:
             span = _Span(events.first_seq, events.last_seq, events.first_ns, events.last_ns)
-            self._add(block.route, events.producer(block.writer) + events.incarnation, span)
+            self._add(block.route, run_key(events.producer(block.writer), events.incarnation), span)
 
     def record_expected(self, block: Block) -> None:
         """Record that the events of a block were stored, so that any that were not read are a gap."""
         for events in block.summary.events:
-            run = events.producer(block.writer) + events.incarnation
+            run = run_key(events.producer(block.writer), events.incarnation)
             for seq, time_ns in ((events.first_seq, events.first_ns), (events.last_seq + 1, events.last_ns)):
                 self._add(block.route, run, _Span(seq, seq - 1, time_ns, time_ns))
 
@@ -126,7 +128,7 @@ class HistoryGaps(msgspec.Struct, array_like=True):
         if route.text not in self.oldest or seq < self.oldest[route.text][0]:
             self.oldest[route.text] = seq, time_ns
 
-    def _add(self, route: Route[Any], run: bytes, span: _Span) -> None:
+    def _add(self, route: Route[Any], run: RunKey, span: _Span) -> None:
         spans = self.runs.setdefault(route.text, {}).setdefault(run, [])
         last = spans[-1] if spans and spans[-1].has_key == span.has_key else None
         if last is None or not last.first_seq <= span.first_seq <= last.last_seq + 1:
@@ -142,7 +144,7 @@ class HistoryGaps(msgspec.Struct, array_like=True):
 
     def is_missing(self, route: Route[Any], header: Header) -> bool:
         """Return whether the events that a header names lie in a gap between two others of their run."""
-        spans = self.runs.get(route.text, {}).get(header.sender_tag + header.incarnation, ())
+        spans = self.runs.get(route.text, {}).get(run_key(header.sender_tag, header.incarnation), ())
         before = sum(span.last_seq < header.first_seq for span in spans)
         after = sum(span.first_seq >= header.first_seq + header.n_events for span in spans)
         return min(header.n_events, before, after) > 0 and before + after == len(spans)
@@ -153,7 +155,7 @@ class HistoryGaps(msgspec.Struct, array_like=True):
         for route, runs in self.runs.items():
             tag = Address.parse(route).tag
             for run, spans in runs.items():
-                offset.sources[tag + run] = SequenceRanges(
+                offset.sources[source_key(tag, run)] = SequenceRanges(
                     union((span.first_seq, span.last_seq) for span in spans)
                 )
         return offset

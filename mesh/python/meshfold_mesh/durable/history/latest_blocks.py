@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
+from meshfold_mesh.base.producer_keys import RunKey, run_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.scanner import Scanner
@@ -67,9 +68,9 @@ class LatestBlocks:
 
     def _may_be_newer(self, block: Block, ranks: Mapping[KeyName, EventRank]) -> bool:
         hlc = capped_hlc(block.summary.max_hlc, block.stored_ns)
-        last_seqs: dict[bytes, int] = {}
+        last_seqs: dict[RunKey, int] = {}
         for events in block.summary.events:
-            run = events.producer(block.writer) + events.incarnation
+            run = run_key(events.producer(block.writer), events.incarnation)
             last_seqs[run] = max(events.last_seq, last_seqs.get(run, 0))
         # A writer chooses the numbers of keys and runs, so the work must not grow with their product.
         # All runs except the candidate's own compare alike, and any two runs include one of them.

@@ -25,6 +25,7 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.local_routes import LOCAL_BATCHES, LOCAL_SUMMARIES, LocalOutbox, LocalRange
 from meshfold_mesh.protocol.store import RouteLayout, RouteState, StreamOffset
 from meshfold_security import Header, Opened
+from meshfold_security.stamps import stamp_end_ns
 
 __all__ = ("LocalScanner",)
 
@@ -72,7 +73,7 @@ class _LocalRouteIndex(RouteIndex):
                     after = summary.last_seq
                     summary.first_seq += base
                     summary.last_seq += base
-                    stored_ns = ((summary.max_hlc >> 16) + 1) * 10**6
+                    stored_ns = stamp_end_ns(summary.max_hlc)
                     self.blocks.append(Block(self.route, self._writer, summary, summary.last_seq, stored_ns))
 
     async def load_keys(self, blocks: object, on_progress: Callable[[], object]) -> None:

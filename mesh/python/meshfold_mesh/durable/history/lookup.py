@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import RunKey, run_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.index import Block
 from meshfold_mesh.durable.history.scanner import Scanner
@@ -38,13 +39,13 @@ class EventLookup:
 
     def __init__(self, scanner: Scanner, ids: Collection[str]) -> None:
         self._scanner = scanner
-        #: the ids that have not been found, by producer + incarnation and by sequence number
-        self._wanted: dict[bytes, dict[int, str]] = {}
+        #: the ids that have not been found, by run and by sequence number
+        self._wanted: dict[RunKey, dict[int, str]] = {}
         for event_id in ids:
             producer, incarnation, _, seq = parse_event_id(event_id)
-            self._wanted.setdefault(producer + incarnation, {})[seq] = event_id
+            self._wanted.setdefault(run_key(producer, incarnation), {})[seq] = event_id
         #: the lowest sequence number of each wanted run that is known to be stored
-        self._first_seq: dict[bytes, int] = {}
+        self._first_seq: dict[RunKey, int] = {}
         self._lacks_key = False
         self._has_expired = False
         scanner.on_unreadable = self._record_unreadable
@@ -63,7 +64,7 @@ class EventLookup:
 
     def has_run_of(self, event_id: str) -> bool:
         """Return whether `run` has seen an event of the same producer and incarnation."""
-        return b"".join(parse_event_id(event_id)[:2]) in self._first_seq
+        return run_key(*parse_event_id(event_id)[:2]) in self._first_seq
 
     async def _run(self, take: Callable[[StoredEvent], object]) -> None:
         scanner = self._scanner
@@ -85,17 +86,19 @@ class EventLookup:
                         return
         for block in index.blocks:
             for events in block.summary.events if block.summary.first_seq > state.expired_seq else ():
-                self._record_stored(events.producer(block.writer) + events.incarnation, events.first_seq)
+                self._record_stored(
+                    run_key(events.producer(block.writer), events.incarnation), events.first_seq
+                )
 
     def _has_wanted(self, block: Block) -> bool:
         return any(
             events.first_seq <= seq <= events.last_seq
             for events in block.summary.events
-            for seq in self._wanted.get(events.producer(block.writer) + events.incarnation, ())
+            for seq in self._wanted.get(run_key(events.producer(block.writer), events.incarnation), ())
         )
 
     def _add(self, batch: Batch, take: Callable[[StoredEvent], object], *, is_copy: bool = False) -> None:
-        run = batch.producer + batch.incarnation
+        run = run_key(batch.producer, batch.incarnation)
         if not (is_copy and batch.route.addr.site):
             self._record_stored(run, batch.first_seq)
         wanted = self._wanted.get(run, {})
@@ -110,7 +113,7 @@ class EventLookup:
                         del wanted[event.seq]
                         take(StoredEvent(event, batch.sender, has_value, is_copy))
 
-    def _record_stored(self, run: bytes, seq: int) -> None:
+    def _record_stored(self, run: RunKey, seq: int) -> None:
         if run in self._wanted:
             self._first_seq[run] = min(seq, self._first_seq.get(run, seq))
 
@@ -119,7 +122,7 @@ class EventLookup:
         numbers = range(header.first_seq, header.first_seq + header.n_events)
         self._lacks_key |= any(seq in numbers for ids in self._wanted.values() for seq in ids)
 
-    def _reason(self, run: bytes, seq: int) -> Missing:
+    def _reason(self, run: RunKey, seq: int) -> Missing:
         if self._first_seq.get(run, seq + 1) <= seq:
             return "not_stored"
         if self._lacks_key or self._scanner.since_ns:

@@ -26,6 +26,7 @@ from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_native import filter_batch
+from meshfold_security.stamps import Stamp
 
 __all__ = ("ProvisionalSpan", "WithheldResults", "provisional_results")
 
@@ -74,7 +75,7 @@ class WithheldResults:
 
 class _Update(NamedTuple):
     event: Event[Any]
-    hlc: int
+    hlc: Stamp
 
     def precedes(self, other: _Update) -> bool:
         mine = self.event

@@ -16,6 +16,7 @@ from meshfold_mesh.durable.entry import OFFSET_BYTES
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_security import Header
+from meshfold_security.stamps import stamp_ns
 
 __all__ = ("AHEAD_NS", "StoredEvents", "digest_of")
 
@@ -86,13 +87,13 @@ class StoredEvents:
         blocks = [
             block
             for block in index.blocks
-            if (own := self._producers.get(block.writer)) and _ns_of(block.summary.max_hlc) >= own[1].start
+            if (own := self._producers.get(block.writer)) and stamp_ns(block.summary.max_hlc) >= own[1].start
         ]
         intake = Intake(scanner.route, scanner.refusals)
         async with scanner.read(index, index.plan(blocks), ReaderOffset()) as batches:
             async for batch in batches:
                 producer, times = self._producers.get(batch.sender, (b"", range(0)))
-                if producer == batch.producer and _ns_of(batch.hlc) in times:
+                if producer == batch.producer and stamp_ns(batch.hlc) in times:
                     with scanner.rejecting_malformed(batch):
                         self._add(batch, intake, scanner.log.supersessions.superseded_ns(batch))
 
@@ -101,8 +102,8 @@ class StoredEvents:
         self.newest_ns = max(self.newest_ns, until_ns)
 
     def _add_unreadable(self, route: Route[Any], header: Header) -> None:
-        if (own := self._producers.get(header.sender_tag)) and _ns_of(header.hlc) in own[1]:
-            self._add_unknown(_ns_of(header.hlc) + AHEAD_NS)
+        if (own := self._producers.get(header.sender_tag)) and stamp_ns(header.hlc) in own[1]:
+            self._add_unknown(stamp_ns(header.hlc) + AHEAD_NS)
 
     def _add(self, batch: Batch, intake: Intake, superseded_ns: int) -> None:
         for event in intake.stored_events(batch):
@@ -125,7 +126,3 @@ class StoredEvents:
             for digest in digests:
                 if not self.has_offset(digest):
                     self._digests[digest[:2]] += digest
-
-
-def _ns_of(hlc: int) -> int:
-    return (hlc >> 16) * 10**6

@@ -13,6 +13,7 @@ from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.stored_events import AHEAD_NS, digest_of
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
+from meshfold_security.stamps import stamp_ns
 
 __all__ = ("StoredWindows", "span_of")
 
@@ -66,7 +67,7 @@ class StoredWindows:
     async def load(self, scanner: Scanner) -> None:
         """Read the route. It raises the errors of `Node.history`."""
         scanner.reads_payloads = False
-        scanner.on_unreadable = lambda _, header: self.add_unknown((header.hlc >> 16) * 10**6 + AHEAD_NS)
+        scanner.on_unreadable = lambda _, header: self.add_unknown(stamp_ns(header.hlc) + AHEAD_NS)
         await scanner.run(partial(self._scan, scanner))
         for spans in self._spans.values():
             spans.sort()

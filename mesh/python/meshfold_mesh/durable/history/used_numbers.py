@@ -14,10 +14,12 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import event_id
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import RunKey, run_key, tags_of
 from meshfold_mesh.durable.history.lookup import EventLookup, StoredEvent
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.offset import ONE_ROUTE_SOURCES_MAX, ReaderOffset
 from meshfold_security import Header
+from meshfold_security.stamps import stamp_ns
 
 __all__ = ("UsedNumbers",)
 
@@ -32,7 +34,7 @@ _log = get_logger("meshfold.mesh")
 
 
 class UsedNumbers:
-    """Each scan reads only what was stored since the previous one. A run is a producer + an incarnation."""
+    """Each scan reads only what was stored since the previous one."""
 
     def __init__(
         self, route: Route[Any], scanner: Callable[[Route[Any], float], Scanner], scope: Scope
@@ -41,7 +43,7 @@ class UsedNumbers:
         self._scanner = partial(scanner, route, SCAN_S)
         self._scope = scope
         #: by run. Any writer can claim a number in its summaries, so this only says when to call `events`
-        self.highest: dict[bytes, int] = {}
+        self.highest: dict[RunKey, int] = {}
         self._generation = ""
         self._scanned_seq = 0
         self._scanning: asyncio.Task[None] | None = None
@@ -93,29 +95,29 @@ class UsedNumbers:
             await index.load(scanner.on_progress, after_seq)
         for block in index.blocks:
             for events in block.summary.events:
-                self._record(events.producer(block.writer) + events.incarnation, events.last_seq)
+                self._record(run_key(events.producer(block.writer), events.incarnation), events.last_seq)
         async with scanner.read(index, index.plan([]).after(after_seq), ReaderOffset()) as batches:
             async for batch in batches:
-                self._record(batch.producer + batch.incarnation, batch.last_seq)
+                self._record(run_key(batch.producer, batch.incarnation), batch.last_seq)
         self._generation = index.generation
         self._scanned_seq = index.newest_seq
 
     def _record_unreadable(self, route: Route[Any], header: Header) -> None:
-        self.unreadable_ns = max(self.unreadable_ns, (header.hlc >> 16) * 10**6)
+        self.unreadable_ns = max(self.unreadable_ns, stamp_ns(header.hlc))
 
-    def _record(self, run: bytes, seq: int) -> None:
+    def _record(self, run: RunKey, seq: int) -> None:
         self.highest[run] = max(seq, self.highest.pop(run, 0))
         if len(self.highest) > ONE_ROUTE_SOURCES_MAX:
             del self.highest[next(iter(self.highest))]
 
-    async def events(self, run: bytes, numbers: range, highest: int) -> dict[int, Event[Any] | None]:
+    async def events(self, run: RunKey, numbers: range, highest: int) -> dict[int, Event[Any] | None]:
         """Return the stored events with some numbers. It raises the errors of `Node.history`.
 
         A number has None if its event has expired or cannot be read, and the event `highest` proves that the
         run has passed it.
         """
         tag = self._route.addr.tag
-        ids = {event_id(run[:8], run[8:], tag, seq): seq for seq in (*numbers, highest) if seq <= highest}
+        ids = {event_id(*tags_of(run), tag, seq): seq for seq in (*numbers, highest) if seq <= highest}
         stored_events: list[StoredEvent] = []
         missing = await EventLookup(self._scanner(), ids).run(stored_events.append)
         events = {stored.event.seq: stored.event if stored.has_value else None for stored in stored_events}

@@ -18,6 +18,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.producer_keys import route_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.entry_reader import EntryReader, Lag
 from meshfold_mesh.durable.client.producer_groups import ProducerGroups, checked_batch
@@ -472,7 +473,7 @@ class BrokerBatches:
             return None
         offset = self.deduplicator.offset
         # The link cannot know which entries have survived, or what a reader has read before the loss.
-        has_earlier_events = any(source.startswith(frame.route.addr.tag) for source in offset.sources)
+        has_earlier_events = any(route_of(source) == frame.route.addr.tag for source in offset.sources)
         return None if has_earlier_events else report_of_loss(offset, frame, end, MIRROR_LOSSES)
 
     async def _take_original(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:

@@ -11,7 +11,17 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
-from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.base.producer_keys import (
+    TIMES,
+    ProducerKey,
+    SourceKey,
+    producer_key,
+    producer_key_of,
+    run_key,
+    seed_key,
+    source_key,
+)
+from meshfold_mesh.delivery.batch import NO_SEED, Batch
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import (
     PROGRESS_SCHEMA,
@@ -23,7 +33,7 @@ from meshfold_mesh.durable.entry import (
     is_statement,
     is_stop,
 )
-from meshfold_mesh.durable.offset import TIMES, ReaderOffset, SequenceRanges
+from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.durable.reading.gap_detector import GapDetector
 from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition
 from meshfold_mesh.durable.reading.last_events import report_of_statement
@@ -31,6 +41,7 @@ from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.frame import Flags
+from meshfold_security.stamps import NO_STAMP, Stamp
 
 __all__ = ("Deduplicator", "chunk_of")
 
@@ -70,10 +81,10 @@ class Deduplicator:
             for source, seen in offset.sources.items()
             if seen.unfinished
         }
-        #: by route tag + producer: the timestamp of the last progress report of this node that was read in
+        #: the timestamp of the last progress report of this node that was read in
         #: this run, from an outbox and from the broker
-        self._outbox_reports: dict[bytes, int] = {}
-        self._broker_reports: dict[bytes, int] = {}
+        self._outbox_reports: dict[ProducerKey, Stamp] = {}
+        self._broker_reports: dict[ProducerKey, Stamp] = {}
         #: the tag of this node, if its outboxes are read
         self.own_tag = b""
         self.gaps = GapDetector(offset, lasting=lasting)
@@ -129,7 +140,7 @@ class Deduplicator:
         """Return whether the reader has the events of a frame that has no producer id."""
         if header.schema_id == PROGRESS_SCHEMA:
             return False
-        source = route.addr.tag + header.sender_tag + header.incarnation
+        source = source_key(route.addr.tag, run_key(header.sender_tag, header.incarnation))
         last = header.first_seq + header.n_events - 1
         if header.schema_id != SNAPSHOT_SCHEMA and self.offset.has(
             source, header.first_seq, last, header.hlc
@@ -143,7 +154,8 @@ class Deduplicator:
             return True
         # This may be a consumer's output that was stored again. Its producer id is encrypted, so its
         # timestamp has to identify it.
-        return self.offset.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc, header.hlc)
+        times = source_key(route.addr.tag, run_key(TIMES, header.sender_tag))
+        return self.offset.has(times, header.hlc, header.hlc, header.hlc)
 
     def add_unreadable(self, route: Route[Any], header: Header, *, is_forged: bool) -> None:
         """Pass the events of a frame whose key this node does not get.
@@ -151,9 +163,11 @@ class Deduplicator:
         :param is_forged: whether the key has never existed
         """
         if header.schema_id not in (SNAPSHOT_SCHEMA, PROGRESS_SCHEMA):
-            source = route.addr.tag + header.sender_tag + header.incarnation
+            source = source_key(route.addr.tag, run_key(header.sender_tag, header.incarnation))
             self.offset.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
-            self.gaps.skip(source[:16], "lost" if route.address in self.offset.first_keys else "before_start")
+            self.gaps.skip(
+                producer_key_of(source), "lost" if route.address in self.offset.first_keys else "before_start"
+            )
             self.unreadable += header.n_events
             self.offset.missed += header.n_events
             if self.on_unreadable is not None:
@@ -168,8 +182,8 @@ class Deduplicator:
         """
         header = opened.header
         envelope = EntryHeader() if header.kind is FrameKind.CHUNK else EntryHeader.unwrap(opened.meta)[0]
-        source = route.addr.tag + b"".join(envelope.ids(header))
-        is_ahead = self.gaps.is_ahead(source[:16], envelope.position, header.first_seq)
+        source = source_key(route.addr.tag, run_key(*envelope.ids(header)))
+        is_ahead = self.gaps.is_ahead(producer_key_of(source), envelope.position, header.first_seq)
         return self.offset.sources.get(source), is_ahead
 
     def whole(self, route: Route[Any], opened: Opened) -> Opened | None:
@@ -224,20 +238,20 @@ class Deduplicator:
             description=description or inline,
             stored_ns=entry.time_ns,
             offsets=envelope.offsets,
-            seed=producer_id.seed + producer_id.group if producer_id else b"",
+            seed=seed_key(producer_id.seed, producer_id.group) if producer_id else NO_SEED,
             is_refilled=entry.is_refilled or (home is not None and home.is_refilled),
             home_ns=0 if home is None else min(home.position.time_ns, entry.time_ns),
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
-            return replace(batch, hlc=0)
+            return replace(batch, hlc=NO_STAMP)
         self.gaps.has_overtaken = home is not None and home.has_overtaken
         writer = b"" if producer_id and producer_id.group else sender
         if header.schema_id == PROGRESS_SCHEMA:
             return self._add_report(batch, opened, envelope, writer)
         if producer_id is not None:
-            times = self.offset.touch(route.addr.tag + TIMES + sender)
+            times = self.offset.touch(source_key(route.addr.tag, run_key(TIMES, sender)))
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
-        source = route.addr.tag + b"".join(ids)
+        source = source_key(route.addr.tag, run_key(*ids))
         if self.offset.is_of_earlier_run(source, header.hlc):
             self.duplicates += header.n_events
             return None
@@ -295,19 +309,19 @@ class Deduplicator:
 
     def _is_copy(self, report: Batch) -> bool:
         """Record a progress report of this node. Return whether it has already come on the other path."""
-        name = report.route.addr.tag + report.producer
+        name = producer_key(report.route.addr.tag, report.producer)
         if report.seq:
             self._broker_reports[name] = report.hlc
             return report.hlc <= self._outbox_reports.get(name, -1)
         self._outbox_reports[name] = self.offset.reports[name] = report.hlc
         return self.has_report_from_broker(name, report.hlc)
 
-    def has_report_from_broker(self, name: bytes, hlc: int) -> bool:
-        """Return whether the broker has delivered a report of this node, by route tag + producer and time."""
+    def has_report_from_broker(self, name: ProducerKey, hlc: Stamp) -> bool:
+        """Return whether the broker has delivered a report of this node with this stamp."""
         return hlc <= self._broker_reports.get(name, -1)
 
     def _touch(
-        self, route: Route[Any], source: bytes, first: int, hlc: int, until_ms: int | None
+        self, route: Route[Any], source: SourceKey, first: int, hlc: Stamp, until_ms: int | None
     ) -> SequenceRanges:
         is_new = source not in self.offset.sources
         seen = self.offset.touch(source)

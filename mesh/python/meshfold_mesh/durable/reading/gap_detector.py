@@ -22,8 +22,21 @@ from msgspec.structs import replace
 
 from meshfold_core.errors import DecodeError
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import (
+    ProducerKey,
+    SourceKey,
+    group_of,
+    member_key,
+    producer_key,
+    producer_key_of,
+    producer_of,
+    route_of,
+    run_key,
+    source_key,
+    tags_of,
+)
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
+from meshfold_mesh.delivery.producer_state import NO_MEMBER, ProducerState, UnfilledGap
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, ProducerId
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS, EVENTS_MAX, NO_INCARNATION, ProducerPosition
@@ -33,6 +46,7 @@ from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import ANY_PRODUCER, ROUTE_WRITERS, Gap, Report, batch_times, has_stopped, replayed_since
 from meshfold_security.replay import SEQ_GAP_MAX
+from meshfold_security.stamps import NO_STAMP, first_stamp, stamp_end_ns, stamp_ms, stamp_ns
 
 __all__ = ("GAPS_MAX", "REFILL_NS", "GapDetector", "empty_report")
 
@@ -56,7 +70,7 @@ _Event = tuple[bytes, int]
 def empty_report(route: Route[Any], sender: bytes, producer: bytes, seq: int, stored_ns: int) -> Batch:
     """Return a progress report that takes the place of an entry which the stream no longer has."""
     report = Batch(seq, route, sender, producer, NO_INCARNATION, 1, 0, PROGRESS_SCHEMA, b"", b"")
-    return replace(report, hlc=stored_ns // 10**6 << 16, stored_ns=stored_ns)
+    return replace(report, hlc=first_stamp(stored_ns // 10**6), stored_ns=stored_ns)
 
 
 def _gap(known: UnfilledGap, *, is_filled: bool = False) -> Gap:
@@ -108,7 +122,7 @@ class GapDetector:
         #: the producers whose predecessors were looked up, which takes a pass over those of the route
         self._successors: set[bytes] = set()
 
-    def is_ahead(self, name: bytes, position: ProducerPosition | None, first_seq: int) -> bool:
+    def is_ahead(self, name: ProducerKey, position: ProducerPosition | None, first_seq: int) -> bool:
         """Return whether a frame's position is beyond that of its producer, named by route tag + producer."""
         known = self._offset.producers.get(name, _UNKNOWN)
         if position is None or not known.is_counted:
@@ -135,9 +149,9 @@ class GapDetector:
         :param is_stop: whether it says that its producer stops with nothing left to send
         """
         offset = self._offset
-        name = batch.route.addr.tag + batch.producer
+        name = producer_key(batch.route.addr.tag, batch.producer)
         before = offset.producers.get(name, _UNKNOWN)
-        member = b"" if writer else batch.seed[8:] + batch.sender
+        member = NO_MEMBER if writer else member_key(group_of(batch.seed), batch.sender)
         previous = batch.incarnation, batch.first_seq - 1
         if position is not None and position.incarnation:
             previous = position.incarnation, position.seq
@@ -217,13 +231,15 @@ class GapDetector:
         earlier = (
             state
             for name, state in self._offset.producers_of(batch.route.addr.tag).items()
-            if state.name == signer and name[8:] == state.writer != batch.sender and state.hlc < batch.hlc
+            if state.name == signer
+            and producer_of(name) == state.writer != batch.sender
+            and state.hlc < batch.hlc
         )
         last = max(earlier, key=attrgetter("hlc"), default=_UNKNOWN)
         # The voters may store the retirement after these events.
         until_ns = last.retired_ns or _signed_ns(batch)
         if last.events and last.replayed_ns is None and until_ns > last.complete_until_ns:
-            since_ns = min((last.hlc >> 16) * 10**6, last.stored_ns)
+            since_ns = min(stamp_ns(last.hlc), last.stored_ns)
             yield Gap("retired", since_ns, max(since_ns, until_ns))
 
     def _compare(
@@ -236,7 +252,7 @@ class GapDetector:
         is_repeated: bool,
     ) -> tuple[Batch, tuple[UnfilledGap, ...], bool]:
         """Return the batch with its gaps, the unfilled gaps, and whether newer events have preceded it."""
-        source = batch.route.addr.tag + batch.producer + previous[0]
+        source = source_key(batch.route.addr.tag, run_key(batch.producer, previous[0]))
         is_lacking = bool(previous[1]) and not (
             batch.seen or self._offset.has(source, previous[1], previous[1])
         )
@@ -266,7 +282,7 @@ class GapDetector:
         return replace(batch, gaps=changes) if changes else batch, gaps, index is not None
 
     def _count(
-        self, source: bytes, position: ProducerPosition | None, previous: _Event, before: ProducerState
+        self, source: SourceKey, position: ProducerPosition | None, previous: _Event, before: ProducerState
     ) -> int:
         """Return the events after the reader's position, up to `previous`. It is 0 if it has no position."""
         seen = self._offset.sources.get(source)
@@ -315,15 +331,15 @@ class GapDetector:
         stored_ns = max(before.stored_ns, 0 if position is None else until_ns - CLOCK_SKEW_NS)
         is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < stored_ns))
         awaited_ns = batch.first_stored_ns + REFILL_NS if is_awaited else 0
-        name = batch.route.addr.tag + batch.producer
+        name = producer_key(batch.route.addr.tag, batch.producer)
         runs = (seen for seen in offset.runs_of(name).values() if seen.ranges)
-        since_hlc = max((seen.last_hlc for seen in runs), default=0) if before.hlc else 0
+        since_hlc = max((seen.last_hlc for seen in runs), default=NO_STAMP) if before.hlc else NO_STAMP
         cause = "lost" if is_lost else "before_start"
         return UnfilledGap(batch.hlc, cause, until_ns, (lacking,), awaited_ns, since_hlc)
 
     def _has_other_run(self, batch: Batch) -> bool:
         source = batch.source
-        return any(other != source for other in self._offset.runs_of(source[:16]))
+        return any(other != source for other in self._offset.runs_of(producer_key_of(source)))
 
     def _had_disk(self, batch: Batch, before: ProducerState) -> bool:
         """Return whether a node that knows of no earlier events has lost an outbox, and what waited in it."""
@@ -333,17 +349,19 @@ class GapDetector:
             or batch.incarnation == before.incarnation
         ):
             return False
-        seen = self._offset.sources.get(batch.route.addr.tag + batch.producer + before.incarnation)
-        return seen is not None and (before.hlc - seen.first_hlc) >> 16 > SYNCED_MS
+        seen = self._offset.sources.get(
+            source_key(batch.route.addr.tag, run_key(batch.producer, before.incarnation))
+        )
+        return seen is not None and stamp_ms(before.hlc) - stamp_ms(seen.first_hlc) > SYNCED_MS
 
-    def skip(self, name: bytes, cause: str) -> None:
+    def skip(self, name: ProducerKey, cause: str) -> None:
         """Record that events of a producer, named by route tag + producer, were passed and not returned."""
-        state = self._offset.producers.get(name) or ProducerState(name[8:])
+        state = self._offset.producers.get(name) or ProducerState(producer_of(name))
         self._offset.set_producer(name, replace(state, skipped=cause, is_counted=False).complete_until(0))
 
     def with_replay(self, report: Batch, signer: str, producer_id: ProducerId | None) -> Batch:
         """If a report says that its producer replays, apply that to those of earlier nodes with its name."""
-        name = report.route.addr.tag + report.producer
+        name = producer_key(report.route.addr.tag, report.producer)
         if (
             not self.reads_progress
             or name in self._successors
@@ -354,10 +372,10 @@ class GapDetector:
             self._successors.clear()
         self._successors.add(name)
         reports = list(report.reports)
-        for other, state in self._offset.producers_of(name[:8]).items():
+        for other, state in self._offset.producers_of(route_of(name)).items():
             if state.name == signer and state.writer not in (b"", report.sender):
                 producer = state.writer if producer_id is None else producer_id.producer(state.writer)
-                if other == name[:8] + producer:
+                if other == producer_key(route_of(name), producer):
                     self._offset.set_producer(other, replace(state, replayed_ns=since_ns))
                     reports.append((producer, Report().replayed(since_ns).encode()))
         return replace(report, reports=tuple(reports))
@@ -384,18 +402,18 @@ class GapDetector:
             if time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer):
                 retired = replace(state, retired_ns=time_ns)
                 if state.writer in retirements.confirmed:
-                    retired = _confirmed(retired, name[8:])
+                    retired = _confirmed(retired, producer_of(name))
                 elif WHOLE_SITE in times_ns and not state.retired_ns:
                     # The link may have lacked later entries.
                     retired = retired.complete_until(0)
                 if retired != state:
                     self._offset.set_producer(name, retired)
                 # Its open windows would close before this node has read the rest of them again.
-                if name[8:] not in continued:
-                    reports.append((name[8:], _retired(retired, time_ns)))
-            elif is_abandoned(name[8:], state.member[:8], state.member[8:]):
+                if producer_of(name) not in continued:
+                    reports.append((producer_of(name), _retired(retired, time_ns)))
+            elif is_abandoned(producer_of(name), *tags_of(state.member)):
                 # Another node could have continued it until now.
-                reports.append((name[8:], _retired(state, batch.stored_ns)))
+                reports.append((producer_of(name), _retired(state, batch.stored_ns)))
         if time_ns := self._route_retired_ns(tag, {producer for producer, _ in reports}, continued, times_ns):
             reports.append((ANY_PRODUCER, Report().retired(time_ns).encode()))
         return replace(batch, meta=b"", reports=tuple(reports))
@@ -410,7 +428,7 @@ class GapDetector:
         if len(retired) <= ROUTE_WRITERS:
             return 0
         time_ns = max(times_ns.values())
-        states = {name[8:]: state for name, state in self._offset.producers_of(tag).items()}
+        states = {producer_of(name): state for name, state in self._offset.producers_of(tag).items()}
         names = {states[producer].name for producer in retired}
         for producer, state in states.items():
             is_predecessor = (
@@ -424,9 +442,11 @@ class GapDetector:
     def with_own_retirements(self, report: Batch) -> Batch:
         """End the nodes that this one replaces once a report of its clock shows that it has caught up."""
         for tag in self.predecessors.tags if self.predecessors else ():
-            state = self._offset.producers.get(report.route.addr.tag + tag, _UNKNOWN)
+            state = self._offset.producers.get(producer_key(report.route.addr.tag, tag), _UNKNOWN)
             if state.retired_ns:
-                self._offset.set_producer(report.route.addr.tag + tag, replace(state, retired_ns=0))
+                self._offset.set_producer(
+                    producer_key(report.route.addr.tag, tag), replace(state, retired_ns=0)
+                )
                 report = replace(report, reports=(*report.reports, (tag, _retired(state, state.retired_ns))))
         return report
 
@@ -441,7 +461,7 @@ class GapDetector:
             passed is not None and passed.events < state.expired_events
         )
         for writer in state.expired_writers:
-            known = offset.producers.get(route.addr.tag + writer.producer, _UNKNOWN)
+            known = offset.producers.get(producer_key(route.addr.tag, writer.producer), _UNKNOWN)
             time_ns = writer.last.time_ns
             report = empty_report(route, writer.tag, writer.producer, writer.last.seq, time_ns)
             if writer.tag == own_tag or known.stored_ns >= time_ns or offset.has_passed(report):
@@ -454,7 +474,7 @@ class GapDetector:
 
     def add_expired(self, report: Batch) -> Batch:
         """Record a report of `expired_writers`, and return it."""
-        name = report.route.addr.tag + report.producer
+        name = producer_key(report.route.addr.tag, report.producer)
         before = self._offset.producers.get(name, _UNKNOWN)
         after = replace(before, writer=report.sender, stored_ns=report.stored_ns).complete_until(0)
         self._offset.set_producer(name, after)
@@ -462,7 +482,7 @@ class GapDetector:
 
 
 def _signed_ns(batch: Batch) -> int:
-    return min((batch.hlc >> 16) * 10**6 + 10**6, batch.stored_ns + CLOCK_SKEW_NS)
+    return min(stamp_end_ns(batch.hlc), batch.stored_ns + CLOCK_SKEW_NS)
 
 
 def _repeats(batch: Batch) -> Iterator[Gap]:
@@ -503,5 +523,5 @@ def _fill(
     kept = (replace(gap, ends=tuple(ends)),) if 0 < len(ends) <= ENDS_MAX else ()
     if not ends and gap.awaited_until_ns:
         # The wait ends with the next frame, because these events would otherwise be late.
-        kept = (replace(gap, hlc=0, ends=(), awaited_until_ns=1),)
+        kept = (replace(gap, hlc=NO_STAMP, ends=(), awaited_until_ns=1),)
     return (*gaps[:index], *kept, *gaps[index + 1 :]), () if ends else (_gap(gap, is_filled=True),)

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from meshfold_mesh.base.producer_keys import producer_key, producer_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState
 from meshfold_mesh.durable.offset import ReaderOffset
@@ -20,6 +21,7 @@ from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.durable.reading.gap_detector import empty_report
 from meshfold_mesh.protocol.route_statements import ROUTE_STATEMENT, LastEvents
 from meshfold_native import Gap, Report
+from meshfold_security.stamps import stamp_ns
 
 __all__ = ("report_of_statement",)
 
@@ -36,18 +38,18 @@ def report_of_statement(offset: ReaderOffset, batch: Batch) -> Batch | None:
     """
     writers = ROUTE_STATEMENT.decode_untrusted(batch.meta).writers
     tag = batch.route.addr.tag
-    before = offset.producers.get(tag + _PRODUCER, ProducerState())
+    before = offset.producers.get(producer_key(tag, _PRODUCER), ProducerState())
     after = ProducerState(compared_ns=tuple(last.until_ns for last in writers))
     if after == before:
         return None
-    states = {name[8:]: state for name, state in offset.producers_of(tag).items()}
+    states = {producer_of(name): state for name, state in offset.producers_of(tag).items()}
     reports = tuple(
         report
         for last in writers
         if last.until_ns not in before.compared_ns
         for report in _reports(offset, tag, last, states, batch.stored_ns)
     )
-    offset.set_producer(tag + _PRODUCER, after)
+    offset.set_producer(producer_key(tag, _PRODUCER), after)
     report = empty_report(batch.route, _PRODUCER, _PRODUCER, batch.seq, batch.stored_ns)
     report = replace(report, home_ns=batch.home_ns, reports=reports, states=(before, after))
     return report if reports else None
@@ -61,7 +63,7 @@ def _reports(
     A producer that results will wait for is added to the offset, so that a retirement ends the wait.
     """
     known = {name: own for name, own in states.items() if own.stored_ns and own.writer in (last.writer, b"")}
-    signed_ns = max(((own.hlc >> 16) * 10**6 for own in known.values()), default=0)
+    signed_ns = max((stamp_ns(own.hlc) for own in known.values()), default=0)
     times_ns = (own.home_ns or own.stored_ns for own in known.values())
     # The timestamp of a frame also counts, because the clock of this site limits those times.
     read_ns = max(offset.since_ns or 0, signed_ns + STORED_WITHIN_NS, *times_ns)
@@ -79,6 +81,6 @@ def _reports(
         if last.offline_max_ns is not None and not known:
             if producer not in states:
                 offset.set_producer(
-                    tag + producer, ProducerState(producer if producer == last.writer else b"")
+                    producer_key(tag, producer), ProducerState(producer if producer == last.writer else b"")
                 )
             yield producer, Report().waits(last.offline_max_ns).backlog(0).encode()

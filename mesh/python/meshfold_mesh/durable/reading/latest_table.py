@@ -18,12 +18,14 @@ from msgspec.structs import replace
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.base.producer_keys import SeedKey, route_of
+from meshfold_mesh.delivery.batch import NO_SEED, Batch
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold_mesh.durable.latest_order import EventRank, capped_hlc, fencing_token
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import filter_batch, newest_in_batch
+from meshfold_security.stamps import NO_STAMP, Stamp
 
 __all__ = ("FENCE", "SNAPSHOT_PART", "LatestTable", "LatestValue", "SnapshotPart")
 
@@ -44,10 +46,10 @@ class _Row(msgspec.Struct, array_like=True):
     seq: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
     schema_id: _Tag
     meta: bytes
-    hlc: Annotated[int, msgspec.Meta(ge=0)] = 0
+    hlc: Annotated[Stamp, msgspec.Meta(ge=0)] = NO_STAMP
     token: Annotated[int, msgspec.Meta(ge=0)] = 0
     #: see `Batch.seed`. It proves to other sites that the producer belongs to this one
-    seed: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    seed: Annotated[SeedKey, msgspec.Meta(max_length=16)] = NO_SEED
 
 
 class SnapshotPart(msgspec.Struct, array_like=True):
@@ -149,7 +151,8 @@ class LatestTable:
         #: the highest fencing token
         self.token = 0
         #: no value has a later timestamp, or a higher token of a task
-        self._hlc = self._task_token = 0
+        self._hlc = NO_STAMP
+        self._task_token = 0
 
     def __iter__(self) -> Iterator[LatestValue]:
         """Yield the values in the order of publication."""
@@ -246,7 +249,9 @@ class LatestTable:
         values = [_value_of(batch, part, *row) for row in zip(part.rows, payloads, strict=True)]
         offset = part.offset
         # The reader of a fleet has one offset for all routes.
-        offset.sources = {name: seen for name, seen in offset.sources.items() if name[:8] == batch.route.tag}
+        offset.sources = {
+            name: seen for name, seen in offset.sources.items() if route_of(name) == batch.route.tag
+        }
         offset.date_snapshot(batch.stored_ns)
         for value in values:
             known = self.get(value.key)

@@ -17,12 +17,22 @@ from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.producer_keys import (
+    EARLIER_RUNS,
+    TIMES,
+    SourceKey,
+    producer_key_of,
+    producer_of,
+    route_of,
+    run_key,
+    source_key,
+    subject_of,
+)
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.disk.local_rows import LOCAL_GENERATION, LocalOutboxes, is_report
 from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, unpack
-from meshfold_mesh.durable.offset import EARLIER_RUNS, TIMES
 from meshfold_mesh.durable.reading.broker_batches import BrokerBatches
 from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.frames import StoredFrame
@@ -31,6 +41,7 @@ from meshfold_mesh.durable.reading.row_reader import RowReader
 from meshfold_security import Header, Opened
 from meshfold_security.epochs import pack_vector
 from meshfold_security.reseal import DRAFT
+from meshfold_security.stamps import Stamp
 
 __all__ = ("LocalBatches",)
 
@@ -44,8 +55,8 @@ _DRAFT: Final = pack_vector(DRAFT)
 class _Resumed(NamedTuple):
     """A run with unfinished events: when it started, and the first of those events."""
 
-    source: bytes
-    first_hlc: int
+    source: SourceKey
+    first_hlc: Stamp
     seq: int
 
 
@@ -164,10 +175,11 @@ class LocalBatches:
         tag = self._opener.tag
         sources = self._offset.sources
         for source in sources:
-            if source[8:16] in (TIMES, EARLIER_RUNS):
-                if source[8:16] == TIMES and source[16:] != tag:
-                    return False
-            elif source[8:16] != tag and source[:8] + TIMES + tag not in sources:
+            producer = producer_of(source)
+            if producer == TIMES and subject_of(source) != tag:
+                return False
+            is_foreign = producer not in (tag, TIMES, EARLIER_RUNS)
+            if is_foreign and source_key(route_of(source), run_key(TIMES, tag)) not in sources:
                 return False
         return True
 
@@ -265,7 +277,8 @@ class LocalBatches:
         return [
             run
             for run in self._resumed
-            if run.source[:8] == tag and (run.source[8:16] == self._opener.tag) == reader.rows.is_shared
+            if route_of(run.source) == tag
+            and (producer_of(run.source) == self._opener.tag) == reader.rows.is_shared
         ]
 
     def _is_before(self, reader: RowReader, run: _Resumed, row: Row) -> bool:
@@ -366,7 +379,7 @@ class LocalBatches:
         producer_id = EntryHeader.unwrap(opened.meta)[0].producer_id
         if producer_id is not None and producer_id.group and not reader.follows_gap:
             # Another member of the group may have written earlier events, which only the broker has.
-            name = _source(route, opened)[:16]
+            name = producer_key_of(_source(route, opened))
             if not deduplicator.has_report_from_broker(name, opened.header.hlc):
                 return False, None
         report = deduplicator.add(_frame(reader, row, b"").entry, route, opened, b"")
@@ -384,9 +397,8 @@ class LocalBatches:
         envelope = EntryHeader.unwrap(opened.meta)[0]
         position = envelope.position if envelope.producer_id and envelope.producer_id.group else None
         if seen is None and position is not None and position.incarnation:
-            return bool(position.seq) and not offset.has(
-                source[:16] + position.incarnation, position.seq, position.seq
-            )
+            earlier = source_key(route.addr.tag, run_key(producer_of(source), position.incarnation))
+            return bool(position.seq) and not offset.has(earlier, position.seq, position.seq)
         return opened.header.first_seq > (0 if seen is None else seen.last) + 1
 
     def _add(self, frames: list[StoredFrame], opened: Opened, description: bytes) -> Batch | None:
@@ -414,5 +426,5 @@ class LocalBatches:
             reader.close()
 
 
-def _source(route: Route[Any], opened: Opened) -> bytes:
-    return route.addr.tag + b"".join(EntryHeader.unwrap(opened.meta)[0].ids(opened.header))
+def _source(route: Route[Any], opened: Opened) -> SourceKey:
+    return source_key(route.addr.tag, run_key(*EntryHeader.unwrap(opened.meta)[0].ids(opened.header)))

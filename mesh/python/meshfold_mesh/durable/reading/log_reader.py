@@ -28,6 +28,7 @@ from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.frames import TURN_FRAMES
 from meshfold_mesh.durable.reading.local_batches import LocalBatches
 from meshfold_mesh.protocol.store import FollowResponse, RouteState, StreamOffset
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("LogReader", "MergedBatches")
 
@@ -275,7 +276,7 @@ class MergedBatches:
             self._stuck_until = self._now() + HEARTBEAT_S
             return None
         if batch is not None and batch.sender != self._tag:
-            self._backlog = self._now() + BACKLOG_S, batch.hlc >> 16
+            self._backlog = self._now() + BACKLOG_S, stamp_ms(batch.hlc)
         is_read = batch is None and broker.entries.is_idle and not broker.entries.is_bypassed
         if is_read and self._own.is_done and self._own.is_confirmed:
             broker.missing.discard_own()

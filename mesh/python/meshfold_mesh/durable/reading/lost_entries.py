@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.producer_keys import producer_key, producer_of, route_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState, UnfilledGap
 from meshfold_mesh.durable.client.route_states import RouteStates
@@ -30,6 +31,7 @@ from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.durable.reading.gap_detector import GAPS_MAX, empty_report
 from meshfold_mesh.protocol.store import FollowResponse, LostRange, RouteStateResponse
 from meshfold_native import Gap, Report
+from meshfold_security.stamps import first_stamp, stamp_ns
 
 __all__ = ("LostEntries",)
 
@@ -101,7 +103,7 @@ class LostEntries:
             offset.stream_offset.time_ns, offset.since_ns or 0, *(known.stored_ns for known in others)
         )
         self._suspects = []
-        known_tags = {name[:8] for name, state in offset.producers.items() if state.hlc}
+        known_tags = {route_of(name) for name, state in offset.producers.items() if state.hlc}
         for address, state in () if following.is_bypassed else following.routes.items():
             if (route := self._routes.get(address)) is None:
                 continue
@@ -118,7 +120,7 @@ class LostEntries:
         return self._routes.given(route).address in self._ordered
 
     def _state(self, route: Route[Any]) -> ProducerState:
-        return self._offset.producers.get(route.addr.tag + _PRODUCER, _NO_GAPS)
+        return self._offset.producers.get(producer_key(route.addr.tag, _PRODUCER), _NO_GAPS)
 
     async def _query(self, route: Route[Any]) -> RouteStateResponse | None:
         if self._now() < self._retry_at:
@@ -177,7 +179,9 @@ class LostEntries:
                 or self._is_ordered(route)
                 or not self._producers_of(route, lost.writer)
             ):
-                gap = UnfilledGap(lost.since_ns // 10**6 << 16, "lost", lost.until_ns, ((lost.writer, 0),))
+                gap = UnfilledGap(
+                    first_stamp(lost.since_ns // 10**6), "lost", lost.until_ns, ((lost.writer, 0),)
+                )
                 self._unfilled[route.addr.tag] = 0
                 return self._report(route, gap, is_filled=False, has_origins=lost.kind != "appended")
         return await self._fill(entry) if entry is not None and entry.is_refilled else None
@@ -192,8 +196,8 @@ class LostEntries:
             age_s = response.state.retention.age_s
             for gap in self._state(route).gaps:
                 # The voters forget a loss when its events would have expired.
-                if (age_s is None or _since_ns(gap) > entry.time_ns - age_s * 1e9) and not any(
-                    lost.since_ns <= gap.until_ns and _since_ns(gap) <= lost.until_ns
+                if (age_s is None or stamp_ns(gap.hlc) > entry.time_ns - age_s * 1e9) and not any(
+                    lost.since_ns <= gap.until_ns and stamp_ns(gap.hlc) <= lost.until_ns
                     for lost in response.losses
                 ):
                     return self._report(route, gap, is_filled=True)
@@ -208,7 +212,7 @@ class LostEntries:
         """Return the known producers whose frames a node may have stored."""
         tag = route.addr.tag
         return {
-            name[8:]: state
+            producer_of(name): state
             for name, state in self._offset.producers_of(tag).items()
             if state.hlc and state.writer in (writer, b"")
         }
@@ -224,16 +228,16 @@ class LostEntries:
         tag = route.addr.tag
         ((writer, _),) = gap.ends
         read = offset.stream_offset
-        stored_ns = max(_since_ns(gap), read.time_ns) + 1
+        stored_ns = max(stamp_ns(gap.hlc), read.time_ns) + 1
         before = self._state(route)
         gaps = tuple(own for own in before.gaps if own != gap) if is_filled else (*before.gaps, gap)
         after = ProducerState(stored_ns=stored_ns, gaps=gaps[-GAPS_MAX:])
-        offset.set_producer(tag + _PRODUCER, after)
+        offset.set_producer(producer_key(tag, _PRODUCER), after)
         if not gaps:
             del self._unfilled[tag]
         # Events that the node has stamped have no origin. Those with their own times can be much older.
         producers = self._producers_of(route, writer)
-        since_ns = None if has_origins and not producers else _since_ns(gap)
+        since_ns = None if has_origins and not producers else stamp_ns(gap.hlc)
         stamped = Gap("lost", since_ns, gap.until_ns, scope="all", id=gap.until_ns + 1, is_filled=is_filled)
         timed = Report().gap(Gap("lost", None, gap.until_ns, id=gap.until_ns, is_filled=is_filled)).encode()
         reports = tuple((producer, timed) for producer in producers)
@@ -241,7 +245,3 @@ class LostEntries:
         return replace(
             report, reports=((writer, Report().gap(stamped).encode()), *reports), states=(before, after)
         )
-
-
-def _since_ns(gap: UnfilledGap) -> int:
-    return (gap.hlc >> 16) * 10**6

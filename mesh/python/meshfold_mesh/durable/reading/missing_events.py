@@ -21,11 +21,13 @@ from msgspec.structs import replace
 
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.producer_keys import run_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.offset import PassedCount, ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import FollowResponse, RouteState
+from meshfold_security.stamps import stamp_ns
 
 __all__ = ("MissingEvents",)
 
@@ -318,7 +320,7 @@ class MissingEvents:
             return batch
         state = self._states.get(address)
         run = state.expired_run if state is not None and state.expired_seq < batch.seq else None
-        if run is None or run.source != batch.producer + batch.incarnation or batch.hlc > run.hlc:
+        if run is None or run.source != run_key(batch.producer, batch.incarnation) or batch.hlc > run.hlc:
             return batch
         after = batch.first_seq + batch.seen - 1
         if passed.recovered is not None and passed.recovered[0] == run.hlc:
@@ -352,4 +354,4 @@ def _follows_expiry(batch: Batch, state: RouteState) -> bool:
     if batch.states is None or not (before := batch.states[0]).hlc:
         return False
     # The report of an expired writer advances only `stored_ns`.
-    return min(before.stored_ns, (before.hlc >> 16) * 10**6) <= state.expired_ns
+    return min(before.stored_ns, stamp_ns(before.hlc)) <= state.expired_ns

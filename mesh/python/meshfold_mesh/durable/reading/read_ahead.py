@@ -18,6 +18,7 @@ from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import DecodeError, KeyMissing
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import SourceKey, incarnation_of, producer_of, route_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import constant_part, group_in
@@ -29,6 +30,7 @@ from meshfold_security import Opened
 from meshfold_security.capacity import MESH_ROUTES_MAX
 from meshfold_security.frame import Flags
 from meshfold_security.linked_frames import WriterKeys, open_linked
+from meshfold_security.stamps import Stamp
 
 __all__ = ("AHEAD_NS", "JOINED_MAX", "NextEvents", "ReadAhead")
 
@@ -50,7 +52,7 @@ class _LastEvents(NamedTuple):
     #: the start of the metadata, and the bytes before the batch
     envelope: bytes
     envelope_bytes: int
-    source: bytes
+    source: SourceKey
     schema_id: bytes
     description: bytes
 
@@ -89,7 +91,7 @@ class NextEvents(NamedTuple):
     #: the producer group that they name, or nothing
     group: bytes
     #: See `Batch.frame_times`.
-    times: tuple[tuple[int, int, int], ...] = ()
+    times: tuple[tuple[int, Stamp, int], ...] = ()
 
     def with_times(self, batch: Batch | None) -> Batch | None:
         """Add the times of the frames to their batch."""
@@ -225,7 +227,7 @@ class ReadAhead:
         first_seq = next_seq = first_opened.header.first_seq
         frames: list[StoredFrame] = []
         sections: list[tuple[bytes, bytes, int]] = []
-        hlcs: list[int] = []
+        hlcs: list[Stamp] = []
         room_bytes = JOINED_BYTES
         for frame, opened, own in islice(self._frames, JOINED_MAX):
             entry = frame.entry
@@ -247,7 +249,8 @@ class ReadAhead:
         if len(frames) < 2:
             return None
         source = writer.last.source
-        meta, payload = join_batches(sections, (source[:8], source[8:16], source[16:]), first_seq)
+        ids = route_of(source), producer_of(source), incarnation_of(source)
+        meta, payload = join_batches(sections, ids, first_seq)
         header = first_opened.header._replace(n_events=next_seq - first_seq, hlc=hlcs[-1])
         counts = accumulate(count for _, _, count in sections) if sampled_in_batch(meta) else ()
         times = tuple(

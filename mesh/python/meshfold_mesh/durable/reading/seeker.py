@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from meshfold_core.errors import DecodeError
 from meshfold_core.model.clocks import SystemClock
+from meshfold_mesh.base.producer_keys import ProducerKey, producer_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.options import ReadOptions
 from meshfold_mesh.durable.reading.log_reader import LogReader
@@ -36,8 +37,8 @@ class Seeker:
         #: the batch with the first event, and the entry before it.
         #: The earlier events of the batch count as seen
         self.start: tuple[Batch, StreamOffset] | None = None
-        #: by route tag + producer: the highest time of its skipped events
-        self._skipped_ns: dict[bytes, int] = {}
+        #: the highest time of each producer's skipped events
+        self._skipped_ns: dict[ProducerKey, int] = {}
 
     @classmethod
     def of(cls, options: ReadOptions) -> Seeker | None:
@@ -70,7 +71,7 @@ class Seeker:
         return False
 
     def _skip(self, batch: Batch, count: int) -> None:
-        name = batch.route.addr.tag + batch.producer
+        name = producer_key(batch.route.addr.tag, batch.producer)
         with contextlib.suppress(DecodeError):
             time_ns = min(batch_times(batch.part(0, count).meta)[3], batch.stored_ns)
             self._skipped_ns[name] = max(time_ns, self._skipped_ns.get(name, time_ns))
@@ -81,7 +82,9 @@ class Seeker:
             batch, stream_offset = self.start
             if batch.seen:
                 self._skip(batch, batch.seen)
-            if (time_ns := self._skipped_ns.pop(batch.route.addr.tag + batch.producer, None)) is not None:
+            if (
+                time_ns := self._skipped_ns.pop(producer_key(batch.route.addr.tag, batch.producer), None)
+            ) is not None:
                 self.start = (
                     replace(batch, gaps=(*batch.gaps, Gap("before_start", None, time_ns))),
                     stream_offset,

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import DecodeError, FrameRejected
+from meshfold_mesh.base.producer_keys import run_of, source_key, tags_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.vouchers import Vouchers
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA, EntryHeader, ProducerId, is_for_reader, is_from_voter
@@ -28,6 +29,7 @@ from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.vouchers import OpenVoucher
 from meshfold_native import Report, mark_unproven
 from meshfold_security import Header, Opened
+from meshfold_security.stamps import stamp_ns
 
 __all__ = ("SiteFrames",)
 
@@ -98,7 +100,7 @@ class SiteFrames:
         before, after = batch.states
         offline_max_ns = self._offline_max_ns[batch.route.addr.variant]
         # A graph would give up a producer that returns after a longer time, before it has heard of it.
-        is_returning = before.hlc and ((after.hlc - before.hlc) >> 16) * 10**6 > offline_max_ns
+        is_returning = before.hlc and stamp_ns(after.hlc) - stamp_ns(before.hlc) > offline_max_ns
         if before.stored_ns // HOUR_NS == after.stored_ns // HOUR_NS or is_returning:
             return batch
         content = Report().waits(offline_max_ns).encode()
@@ -132,10 +134,12 @@ class SiteFrames:
 def _checked_snapshot(batch: Batch, groups: Container[bytes]) -> bytes:
     part, _ = SnapshotPart.of(batch)
     # Offsets are kept for each mirror.
-    part.offset.sources = {batch.route.tag + source[8:]: seen for source, seen in part.offset.sources.items()}
+    part.offset.sources = {
+        source_key(batch.route.tag, run_of(source)): seen for source, seen in part.offset.sources.items()
+    }
     for row in part.rows:
-        group = row.seed[8:]
-        derived = ProducerId(row.seed[:8], row.incarnation, group).producer(batch.sender)
+        seed, group = tags_of(row.seed)
+        derived = ProducerId(seed, row.incarnation, group).producer(batch.sender)
         if row.producer not in (batch.sender, derived) or (group and group not in groups):
             # The signer can state any producer. The reader rejects and counts a malformed row.
             with contextlib.suppress(DecodeError):

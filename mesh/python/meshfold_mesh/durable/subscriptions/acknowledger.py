@@ -12,9 +12,10 @@ from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.producer_keys import EARLIER_RUNS, TIMES, incarnation_of, producer_of, route_of
 from meshfold_mesh.durable.client.acknowledgement_client import PAUSE_S_MAX
 from meshfold_mesh.durable.durable_log import DurableLog
-from meshfold_mesh.durable.offset import EARLIER_RUNS, SOURCES_MAX, TIMES, ReaderOffset, SequenceRanges
+from meshfold_mesh.durable.offset import SOURCES_MAX, ReaderOffset, SequenceRanges
 from meshfold_mesh.durable.offset_table import TableVersion, changed_keys, version_of
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
 
@@ -189,14 +190,14 @@ class Acknowledger:
         sources = [
             source
             for source in self._changed("sources")
-            if source[:8] in addresses and source[8:16] not in (TIMES, EARLIER_RUNS)
+            if route_of(source) in addresses and producer_of(source) not in (TIMES, EARLIER_RUNS)
         ]
         marks: dict[_Producer, _Mark] = {}
         for source in sources[-ACKNOWLEDGED_MAX * len(addresses) :]:
             numbers = [offset.sources.get(source, _NOTHING).gapless for offset in self._offsets]
             if seq := max(numbers) if self._partitions is None else min(numbers):
-                marks[_Producer(addresses[source[:8]], source[8:16])] = _Mark(
-                    source[16:], seq, self._partitions
+                marks[_Producer(addresses[route_of(source)], producer_of(source))] = _Mark(
+                    incarnation_of(source), seq, self._partitions
                 )
         return marks
 

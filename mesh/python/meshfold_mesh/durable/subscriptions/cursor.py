@@ -13,16 +13,19 @@ from msgspec import structs
 
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.base.producer_keys import TIMES, RunKey, producer_of, run_of, source_key
 from meshfold_mesh.durable.cursor_text import cursor_record, cursor_text, invalid_cursor
-from meshfold_mesh.durable.offset import TIMES, PassedCount, ReaderOffset, SequenceRanges
+from meshfold_mesh.durable.offset import PassedCount, ReaderOffset, SequenceRanges
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_security.stamps import Stamp
 
 __all__ = ("decode_cursor", "encode_cursor")
 
 SOURCES_MAX: Final = 32
 RANGES_MAX: Final = 3
 _Clock = Annotated[int, msgspec.Meta(ge=0)]
+_Stamp = Annotated[Stamp, msgspec.Meta(ge=0)]
 
 
 class _Cursor(msgspec.Struct, array_like=True):
@@ -31,7 +34,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     route: bytes
     stream_offset: StreamOffset
     since_ns: Count
-    sources: dict[bytes, tuple[list[tuple[_Clock, _Clock]], Count, _Clock, _Clock]]
+    sources: dict[RunKey, tuple[list[tuple[_Clock, _Clock]], Count, _Stamp, _Stamp]]
     passed: PassedCount | None
     ahead: Count
     rows: dict[str, tuple[Count, Count]]
@@ -46,7 +49,9 @@ def encode_cursor(route: Route[Any], offset: ReaderOffset, skips_until_ns: int |
 
     :param skips_until_ns: the event time before which the reader still skips events
     """
-    sources = [(name[8:], seen) for name, seen in offset.sources.items() if name[8:16] != TIMES]
+    sources = [
+        (run_of(source), seen) for source, seen in offset.sources.items() if producer_of(source) != TIMES
+    ]
     cursor = _Cursor(
         route.addr.tag,
         offset.stream_offset,
@@ -80,7 +85,7 @@ def decode_cursor(route: Route[Any], text: str, skips_until_ns: int | None = Non
     return ReaderOffset(
         cursor.stream_offset,
         cursor.since_ns,
-        {cursor.route + name: SequenceRanges(*seen) for name, seen in cursor.sources.items()},
+        {source_key(cursor.route, name): SequenceRanges(*seen) for name, seen in cursor.sources.items()},
         {} if cursor.passed is None else {route.address: cursor.passed},
         rows=cursor.rows,
         ahead={route.address: cursor.ahead} if cursor.ahead else {},

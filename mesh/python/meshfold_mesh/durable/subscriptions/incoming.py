@@ -28,6 +28,7 @@ from meshfold_mesh.live.base import Subscriber
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_native import forget_producer
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("DurableReader",)
 
@@ -192,7 +193,7 @@ class DurableReader(Subscriber):
                 self._drop(batch, "schema", invalid)
             self._delivered += count
             self._frames += 1
-            self._sealed_ms = batch.hlc >> 16
+            self._sealed_ms = stamp_ms(batch.hlc)
         if self.options.delivery != "latest":
             self._working()
         while taken.held and self._inlet.held:

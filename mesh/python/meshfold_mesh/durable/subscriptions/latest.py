@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import cached_property
 from itertools import groupby
 
+from meshfold_mesh.base.producer_keys import run_key, source_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
@@ -106,7 +107,7 @@ class LatestReader(DurableReader):
             return {}
         graph = self._graph
         ids = graph.producer, graph.incarnation
-        seen = read.sources.get(share.route.tag + b"".join(ids))
+        seen = read.sources.get(source_key(share.route.tag, run_key(*ids)))
         last_seq = seen.last if seen else 0
         if graph.flow.published(share.route) <= last_seq:
             return {}

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected, GrantDenied, TooLarge
+from meshfold_mesh.base.producer_keys import TIMES, producer_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.durable.history.latest import KEYS_MAX as LOADED_KEYS_MAX
@@ -18,7 +19,7 @@ from meshfold_mesh.durable.history.latest_blocks import KeyName, LatestBlocks
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.latest_order import EventRank, fencing_token
-from meshfold_mesh.durable.offset import TIMES, ReaderOffset
+from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.latest_table import LatestTable, LatestValue, SnapshotPart
 from meshfold_mesh.durable.reading.log_reader import LogReader
 from meshfold_mesh.durable.summary import BLOCK_BYTES_MIN, key_hash
@@ -213,7 +214,7 @@ class LatestFollower:
             self._applied.has(source, *span)
             for source, seen in part.offset.sources.items()
             for span in seen.ranges
-            if source[8:16] != TIMES
+            if producer_of(source) != TIMES
         )
 
     def _apply(self, batch: Batch) -> LatestUpdate | None:

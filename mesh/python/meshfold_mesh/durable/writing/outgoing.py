@@ -42,6 +42,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
 from meshfold_native import Batch, running_turn, set_batch_origins, take_given_times
 from meshfold_security import Keyring
+from meshfold_security.stamps import Stamp
 
 __all__ = ("DurablePublisher",)
 
@@ -287,12 +288,12 @@ class DurablePublisher(Publisher):
         """Whether the next batch may stay open. Snapshots and sources add rows of their own."""
         return self._linger.is_busy and not self.route.latest and self.outbox.send_early
 
-    def _next_stamp(self) -> int:
+    def _next_stamp(self) -> Stamp:
         """Return a timestamp for the next batch.
 
         Readers use it to distinguish the runs of a producer, so it increases even if the clock is set back.
         """
-        return max(self._me.clock.stamp(), self.outbox.stamp + 1)
+        return max(self._me.clock.stamp(), Stamp(self.outbox.stamp + 1))
 
     def stage(self, events: int, writing: int = 0) -> bool:
         """Encrypt `events` pending events into `staged`. Return False if that is currently not possible."""
@@ -410,7 +411,7 @@ class DurablePublisher(Publisher):
         of a snapshot.
         """
         if snapshot:
-            seq = self._snapshots.replaced(snapshot, seq) if self._snapshots else 0
+            seq = self._snapshots.replaced(Stamp(snapshot), seq) if self._snapshots else 0
         self._acknowledged.add(level, min(seq, self._queue.sealed_seq), partitions)
         self.outbox.notify()
 

@@ -43,6 +43,7 @@ from meshfold_mesh.durable.writing.writer_clock import (
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import Retention
 from meshfold_native import Batch, Gap, Report, order_batch_times
+from meshfold_security.stamps import stamp_end_ns
 
 __all__ = ("ABSENT_S", "INTERVAL_S", "QUIET_SHARE", "SPARSE_S_MAX", "ProgressReporter", "fills_route")
 
@@ -132,7 +133,7 @@ class ProgressReporter:
 
     def resume(self) -> None:
         """Continue after the last row. Call it as soon as the outbox is open."""
-        last_ns = ((self._outbox.stamp >> 16) + 1) * 10**6
+        last_ns = stamp_end_ns(self._outbox.stamp)
         self._steps.resume(last_ns, self._saved.behind_ns)
         for source in self.downtimes.measuring:
             self.downtimes.begin(source, last_ns, is_exact=self.is_stamping(source))

@@ -21,6 +21,7 @@ from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import OFFSET_BYTES, EntryHeader
 from meshfold_mesh.durable.writing.writer import RouteWriter
 from meshfold_native import Batch, EdgeCounters, join_batches
+from meshfold_security.stamps import Stamp, stamp_end_ns, stamp_ms
 
 __all__ = ("TAP_EVENTS_MAX", "SealingQueue", "with_meta")
 
@@ -110,7 +111,7 @@ class SealingQueue:
     def seal(
         self,
         events_max: int,
-        stamp: int,
+        stamp: Stamp,
         rows: list[Row],
         describe: Callable[[Batch], bytes | None],
         *,
@@ -126,7 +127,7 @@ class SealingQueue:
         self._open = None
         drained = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)
         batch = with_meta(drained, meta) if drained and (meta := describe(drained)) else drained
-        stamp = max(stamp, self._writer.outbox.stamp + 1)
+        stamp = max(stamp, Stamp(self._writer.outbox.stamp + 1))
         batches = [part for part in (earlier, batch) if part is not None]
         if earlier and batch and _is_small(batch) and batch.first_seq == earlier.last_seq + 1:
             batches = [self._join(earlier, batch)]
@@ -140,10 +141,10 @@ class SealingQueue:
                 self._skip_to(self._before_seq + counters.offered, stamp)
         return sum(part.count for part in batches)
 
-    def _skip_to(self, seq: int, stamp: int) -> None:
+    def _skip_to(self, seq: int, stamp: Stamp) -> None:
         """Advance the position past dropped events, so that readers find a gap."""
         outbox = self._writer.outbox
-        now_ns = ((stamp >> 16) + 1) * 10**6
+        now_ns = stamp_end_ns(stamp)
         if (outbox.position.incarnation, outbox.position.seq) != (self._source[2], seq):
             outbox.position = outbox.position.after(self._source[2], seq, now_ns, now_ns)
 
@@ -161,9 +162,10 @@ class SealingQueue:
             max(first.time_max, second.time_max),
         )
 
-    def _seal(self, batch: Batch | _JoinedBatch, stamp: int, rows: list[Row], *, as_draft: bool) -> None:
+    def _seal(self, batch: Batch | _JoinedBatch, stamp: Stamp, rows: list[Row], *, as_draft: bool) -> None:
         outbox = self._writer.outbox
         incarnation = self._source[2]
+        sealed_ms = stamp_ms(stamp)
         if batch.first_seq - 1 > max(self.sealed_seq, self._before_seq):
             self._skip_to(batch.first_seq - 1, stamp)
         position = self._writer.position
@@ -174,7 +176,7 @@ class SealingQueue:
         )
         if batch is not self._open:
             outbox.position = outbox.position.after(
-                incarnation, batch.last_seq, batch.time_max, (stamp >> 16) * 10**6
+                incarnation, batch.last_seq, batch.time_max, sealed_ms * 10**6
             )
             self.sealed_seq = batch.last_seq
         try:
@@ -191,7 +193,7 @@ class SealingQueue:
             self.too_large += batch.count
             return
         create_row = outbox.open_row if batch is self._open else outbox.add
-        rows.append(create_row(frames, batch.count, stamp >> 16))
+        rows.append(create_row(frames, batch.count, sealed_ms))
         outbox.stamp = stamp
 
     def _offsets_of(self, batch: Batch | _JoinedBatch) -> bytes:

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from meshfold_core.errors import FrameRejected, TooLarge
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.producer_keys import run_key, source_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.entry_reader import RETRY_S
 from meshfold_mesh.durable.disk.outbox import Outbox
@@ -27,6 +28,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import Retention
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_security import Keyring
+from meshfold_security.stamps import Stamp
 
 __all__ = ("SnapshotWriter", "check_token", "load_values")
 
@@ -119,7 +121,7 @@ class SnapshotWriter:
         #: its timestamp and number of parts, and the last event of this incarnation in it
         self._last = (0, 0), 0
 
-    def replaced(self, stamp: int, parts: int) -> int:
+    def replaced(self, stamp: Stamp, parts: int) -> int:
         """Return the last event of this incarnation in the last snapshot,
         if these are all its parts; else 0.
         """
@@ -153,7 +155,7 @@ class SnapshotWriter:
             values = (await load_values(self._refusals, self._log, log_reader))[self._route.address]
         if log_reader.deduplicator.entry_seq:
             own = log_reader.offset.sources.get(
-                self._route.addr.tag + me.graph.producer + me.graph.incarnation
+                source_key(self._route.addr.tag, run_key(me.graph.producer, me.graph.incarnation))
             )
             self._size_bytes = await self._queue(values.snapshot(), values.token, own.last if own else 0)
             await self._confirmed()

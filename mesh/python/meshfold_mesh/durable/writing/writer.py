@@ -40,6 +40,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.protocol.streams import alias_of
+from meshfold_security.stamps import Stamp, stamp_ms
 
 __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 
@@ -188,7 +189,7 @@ class RouteWriter:
         The caller writes the row, and then sets `Outbox.written`.
         """
         outbox = self.outbox
-        stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
+        stamp = outbox.stamp = max(self._me.clock.stamp(), Stamp(outbox.stamp + 1))
         if header.producer_id is None:
             header = header._replace(position=self.position)
         elif header.position is not None:
@@ -198,7 +199,7 @@ class RouteWriter:
             self.route, batch, stamp, header, schema_id, as_draft=as_draft, link=outbox.link
         )
         self.events += batch.count
-        return outbox.add(frames, batch.count, stamp >> 16)
+        return outbox.add(frames, batch.count, stamp_ms(stamp))
 
     @property
     def is_sending(self) -> bool:
@@ -246,12 +247,12 @@ class RouteWriter:
     def hold_report(self, content: bytes) -> None:
         """Give a progress report only to the readers of this node, after the last row."""
         outbox = self.outbox
-        stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
+        stamp = outbox.stamp = max(self._me.clock.stamp(), Stamp(outbox.stamp + 1))
         batch = progress_batch(content)
         frames = self._log.seal(
             self.route, batch, stamp, EntryHeader(position=self.position), PROGRESS_SCHEMA, as_draft=True
         )
-        outbox.rows.set_report(Row(outbox.rows.name, outbox.last, stamp >> 16, 0, pack(frames)))
+        outbox.rows.set_report(Row(outbox.rows.name, outbox.last, stamp_ms(stamp), 0, pack(frames)))
 
     async def append(self, batch: Sealable, envelope: EntryHeader, schema_id: bytes) -> None:
         """Encrypt and queue a batch.

@@ -26,6 +26,7 @@ from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_mesh.base.files import FileWriter, write_private
 from meshfold_mesh.base.folders import FolderLock
 from meshfold_security import Identity, NodeKeys, PolicyRecord, StartRecord, WrapRecord
+from meshfold_security.stamps import NO_STAMP, Stamp
 
 __all__ = ("RestartState",)
 
@@ -41,7 +42,7 @@ class RestartState:
         #: The folder of the files.
         self.folder = folder
         #: when the incarnation before this one began, or 0
-        self.previous_start_hlc = 0
+        self.previous_start_hlc = NO_STAMP
         #: writes files in the background; None for a node that changes nothing on disk
         self.writer: FileWriter | None = None
         #: held by the process that runs as this node
@@ -70,7 +71,7 @@ class RestartState:
             ) from None
 
     def begin(
-        self, keys: NodeKeys, cluster: bytes, incarnation: bytes, at_hlc: int
+        self, keys: NodeKeys, cluster: bytes, incarnation: bytes, at_hlc: Stamp
     ) -> tuple[StartRecord, bytes | None]:
         """Order this incarnation after the last one. The start record is on disk on return.
 
@@ -92,7 +93,7 @@ class RestartState:
             )
             windows = self._read("windows") or b""
             self.previous_start_hlc = last.hlc
-            at_hlc = max(at_hlc, last.hlc + 1)
+            at_hlc = max(at_hlc, Stamp(last.hlc + 1))
         record = StartRecord.issue(keys, cluster, incarnation, predecessor, at_hlc)
         (self.folder / "windows").unlink(missing_ok=True)
         # This also syncs the folder, and with it the removal of the windows.

@@ -28,6 +28,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.store import StoreHandlers
 from meshfold_security import Header, Identity
+from meshfold_security.stamps import Stamp
 from meshfold_security.voucher import Voucher
 
 __all__ = ("StatementHandlers",)
@@ -75,7 +76,7 @@ class StatementHandlers:
             await self._store.record_statement(mirror, statement, hlc, is_ahead=query.is_ahead)
         return StatementResponse()
 
-    def _verified(self, query: RecordStatement, mirror: Address) -> tuple[RouteStatement, int]:
+    def _verified(self, query: RecordStatement, mirror: Address) -> tuple[RouteStatement, Stamp]:
         """Return the statement and its timestamp."""
         voucher = self._checked(query.voucher, mirror)
         if voucher.address.site is not None or mirror_of(voucher.address, mirror.variant).addr != mirror:

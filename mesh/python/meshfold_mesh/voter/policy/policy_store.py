@@ -54,6 +54,7 @@ from meshfold_security.codec import Reader
 from meshfold_security.epochs import DEPTH, OUTSIDE
 from meshfold_security.identity import utc
 from meshfold_security.secrecy_rules import ANY_SECRECY
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("PolicyStore",)
 
@@ -402,7 +403,7 @@ class PolicyStore:
         A frame's timestamp determines its key, and the announcement of a change must be encrypted with the
         keys from before the change.
         """
-        return self._me.clock.stamp() >> 16
+        return stamp_ms(self._me.clock.stamp())
 
     def _lead_for_all_ms(self) -> int:
         """Return the time in which every member can receive a key packet."""

@@ -23,6 +23,7 @@ from meshfold_mesh.voter.state.credential_renewal import (
 from meshfold_security import Capability, Grant
 from meshfold_security.earlier_keys import HeldPermission, held_permissions
 from meshfold_security.identity import SKEW_MS
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("HeldPermissions",)
 
@@ -128,7 +129,7 @@ class HeldPermissions:
             for capability in grant.capabilities
         ]
         # Rotations are dated by the hybrid clock, which may be ahead of the wall clock.
-        return held_permissions(self.of(node_pub), capabilities, added, self._clock.stamp() >> 16)
+        return held_permissions(self.of(node_pub), capabilities, added, stamp_ms(self._clock.stamp()))
 
     async def _write(self, node_pub: bytes, standing: Iterable[Grant], added: Iterable[Capability]) -> None:
         key = HELD_SINCE + node_pub.hex()

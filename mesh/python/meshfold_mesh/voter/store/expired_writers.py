@@ -18,6 +18,7 @@ from meshfold_mesh.protocol.store import EXPIRED_WRITERS_MAX, ExpiredWriter, Str
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity
+from meshfold_security.stamps import Stamp
 
 __all__ = ("ExpiredWriters", "record_offline_writers")
 
@@ -27,7 +28,7 @@ OFFLINE_NS: Final = 300 * 10**9
 SILENT_NS: Final = 3600 * 10**9
 
 
-def record_offline_writers(usage: RouteUsage, writers: list[LastEvents], hlc: int, now_ns: int) -> bool:
+def record_offline_writers(usage: RouteUsage, writers: list[LastEvents], hlc: Stamp, now_ns: int) -> bool:
     """Record the writers of a statement in the usage of its mirror. Return whether they have changed."""
     if hlc <= usage.offline_writers_hlc:
         return False

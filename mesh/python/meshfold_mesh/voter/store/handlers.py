@@ -130,6 +130,7 @@ from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity
 from meshfold_security.leadership import check_leadership
+from meshfold_security.stamps import Stamp
 
 __all__ = ("StoreHandlers",)
 
@@ -270,7 +271,7 @@ class StoreHandlers:
         return await self._tasks.all()
 
     async def record_statement(
-        self, mirror: Address, statement: RouteStatement, hlc: int, *, is_ahead: bool
+        self, mirror: Address, statement: RouteStatement, hlc: Stamp, *, is_ahead: bool
     ) -> None:
         """Record a verified statement of another site, and tell the tasks that its supersessions concern.
 

@@ -18,6 +18,7 @@ from typing import Final
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.base.producer_keys import run_key
 from meshfold_mesh.durable.entry import events_in, unpack
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.expired_run import ExpiredRun
@@ -244,7 +245,7 @@ class RouteUsages:
             header = Header.parse(frame)
             last_seq = header.first_seq + header.n_events - 1
             if header.sender_tag == writer and events_in([frame]) and last_seq < 2**63:
-                usage.expired_run = ExpiredRun(writer + header.incarnation, last_seq, header.hlc)
+                usage.expired_run = ExpiredRun(run_key(writer, header.incarnation), last_seq, header.hlc)
 
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
         """Schedule the removal of the messages of a route before a number."""

@@ -17,6 +17,7 @@ from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.store import ExpiredWriter, IndexPart, Retention, StreamOffset
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 from meshfold_mesh.voter.store.stored_rows import StoredRows
+from meshfold_security.stamps import NO_STAMP, Stamp
 
 __all__ = ("RouteUsage", "StoredStatement")
 
@@ -122,7 +123,7 @@ class RouteUsage(msgspec.Struct):
     #: For a mirror: the offline writers that the newest statement of its site names, each with the time since
     #: which it is named; and the timestamp of that statement.
     offline_writers: list[tuple[ExpiredWriter, int]] = []
-    offline_writers_hlc: int = 0
+    offline_writers_hlc: Stamp = NO_STAMP
     #: Takes the place of `compacted` in a mirror. Readers must not skip to it, because earlier entries may
     #: have values of an earlier mesh with the same site name
     replaced_seq: int = 0
