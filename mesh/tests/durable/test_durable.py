@@ -181,7 +181,7 @@ async def test_a_log_reader_merges_routes_drops_duplicates_and_resumes(mesh: Loc
             ]
             async with log.follow([COUNTS, BLOBS], ReaderOffset.decode(offset.encode())) as log_reader:
                 found += [
-                    (b.route.addr.stream, b.first_seq, b.seen, b.missed, b.late)
+                    (b.route.addr.stream, b.first_seq, b.seen, b.findings.missed, b.findings.late)
                     async for b in log_reader.backlog()
                 ]
             offset = log_reader.offset

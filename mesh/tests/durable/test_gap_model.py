@@ -18,6 +18,7 @@ from meshfold_mesh.durable.position import ProducerPosition
 from meshfold_mesh.durable.reading.deduplicator import Deduplicator
 from meshfold_mesh.durable.reading.gap_detector import REFILL_NS
 from meshfold_mesh.durable.reading.missing_events import MissingEvents
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_security import Header, Opened
 from meshfold_security.stamps import Stamp
 
@@ -66,8 +67,7 @@ class Reader:
         self.is_missing = False
 
     def _read(self, frame: Opened) -> Batch | None:
-        deduplicator = Deduplicator(self.offset, lambda *_: None, lasting=False)
-        deduplicator.gaps.reads_progress = True
+        deduplicator = Deduplicator(self.offset, lambda *_: None, ReaderSettings(progress=True))
         return deduplicator.add(self.entry, ROUTE, frame, b"")
 
     def read(self, frame: Opened, after_ns: int = 1) -> None:
@@ -80,11 +80,11 @@ class Reader:
             self.offset = saved.copy()
         if (batch := self._read(frame)) is None:
             return
-        for gap in batch.gaps:
+        for gap in batch.findings.gaps:
             assert gap.is_filled == (gap.id in self.gaps) and gap.until_ns is not None
             if not self.gaps.pop(gap.id, None):
                 self.gaps[gap.id] = range(self.watermark_ns + 1, gap.until_ns + 1)
-        self.is_missing = self.is_missing if batch.is_missing is None else batch.is_missing
+        self.is_missing = self.is_missing if batch.findings.is_missing is None else batch.findings.is_missing
         self.watermark_ns = max(self.watermark_ns, time_of(frame))
 
     def compare(self, lost: list[Opened]) -> None:
@@ -142,11 +142,11 @@ class CountingReader:
         self.delivered = 0
 
     def _read(self, frame: Opened) -> Batch | None:
-        deduplicator = Deduplicator(self.offset, lambda *_: None)
-        deduplicator.gaps.reads_progress = self.is_pipeline
+        settings = ReaderSettings(lasting=True, progress=self.is_pipeline)
+        deduplicator = Deduplicator(self.offset, lambda *_: None, settings)
         if (batch := deduplicator.add(self.entry, ROUTE, frame, b"")) is None:
             return None
-        self.recovered += batch.recovered
+        self.recovered += batch.findings.recovered
         return MissingEvents(self.offset, [ROUTE]).explain(batch)
 
     def read(self, frame: Opened) -> None:

@@ -141,7 +141,7 @@ async def test_a_reader_without_reports_gets_the_gap_with_the_next_batch(
         await truck.publish(r, 1, time=time_ns, until="broker")
         truck = await mesh.restart("truck-1")
     batches = await read(office, ReaderOffset(), r, progress=False)
-    gaps = [[(gap.cause, gap.until_ns) for gap in batch.gaps] for batch in batches]
+    gaps = [[(gap.cause, gap.until_ns) for gap in batch.findings.gaps] for batch in batches]
     assert gaps == [[], [("lost", 20)], []]
 
 
@@ -494,7 +494,9 @@ async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_
         await mesh.advance(3)
     await mesh.advance(20)
     assert await wait_for_sums(mesh, office, 5, None) == [1, 2, 3, 4, 5]
-    assert any(batch.late for batch in await read(office, ReaderOffset(), r.at_site("local"), own=False))
+    assert any(
+        batch.findings.late for batch in await read(office, ReaderOffset(), r.at_site("local"), own=False)
+    )
 
 
 @pytest.mark.soak_variants

@@ -77,11 +77,18 @@ def damage(mesh: SimulatedMesh) -> None:
 
 def contents(batch: Batch) -> list[object]:
     """Return what a task gets from a batch, whichever frames it was joined from."""
-    before = [(batch.missed, batch.reader_reports())] if batch.missed or batch.has_reader_reports else []
+    before = (
+        [(batch.findings.missed, batch.reader_reports())]
+        if batch.findings.missed or batch.findings.has_reports
+        else []
+    )
     if batch.is_progress:
         return [*before, (batch.seq, batch.producer, batch.meta)]
     events = batch_events(batch.route, batch.meta, batch.payload, batch.producer, batch.incarnation, [], None)
-    return [*before, *((event.id, event.time, event.payload, batch.late) for event in events[batch.seen :])]
+    return [
+        *before,
+        *((event.id, event.time, event.payload, batch.findings.late) for event in events[batch.seen :]),
+    ]
 
 
 async def read_all(office: mf.Node, *, join: bool, progress: bool) -> tuple[list[object], Any, Counter[str]]:

@@ -113,7 +113,7 @@ async def test_a_writer_cannot_retire_another(simulated_mesh: SimulatedMesh) -> 
     await truck.publish(COPIES, 1, until="broker")
     content = RETIREMENTS.encode(Retirements({bytes.fromhex(truck.id): time.time_ns()}), NEWEST_LEVEL)
     await store_report(thief, COPIES, RETIREMENT_SEQ, content)
-    assert not any(batch.reports for batch in await read(office, ReaderOffset(), COPIES, own=False))
+    assert not any(batch.findings.reports for batch in await read(office, ReaderOffset(), COPIES, own=False))
     assert parts_of(office).diagnostics.refusals.rejected["role"] == 1
 
 

@@ -553,7 +553,7 @@ class SinkRunner(HandlerRunner):
         ticket = read.ticket
         current: list[Event[Any]] = []
         for event in events:
-            if event.provisional and ticket.opened.batch.was_missing:
+            if event.provisional and ticket.opened.batch.findings.was_missing:
                 self._pass_over(event, ticket)
                 continue
             if self._held and (earlier := self._held.pop(result_key(event), None)):

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
-
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
@@ -97,8 +95,8 @@ class BatchDecoder:
 
     def _converted(self, batch: Batch, intake: Intake, mismatch: SchemaMismatch | None) -> list[WorkItem]:
         route = batch.route
-        if batch.is_out_of_order or (batch.is_refilled and self._needs_order):
-            batch = replace(batch, late=True)
+        if batch.findings.is_out_of_order or (batch.is_refilled and self._needs_order):
+            batch = batch.with_findings(late=True)
         if mismatch is None:
             events, invalid = intake.events(batch, cache_values=self._cache_values)
         else:

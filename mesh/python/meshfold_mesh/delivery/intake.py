@@ -180,8 +180,8 @@ class Intake:
         )
 
     def _taints_of(self, batch: Batch, taints: Sequence[Taint]) -> tuple[Taint, ...]:
-        if batch.may_repeat:
+        if batch.findings.may_repeat:
             taints = (*taints, Taint.DELIVERY_DUPLICATED)
-        if batch.late:
+        if batch.findings.late:
             return (*self.taints, *taints, Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
         return (*self.taints, *taints)

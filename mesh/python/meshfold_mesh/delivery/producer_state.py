@@ -9,13 +9,17 @@ import msgspec
 from meshfold_mesh.base.producer_keys import MemberKey
 from meshfold_security.stamps import NO_STAMP, Stamp
 
-__all__ = ("NO_MEMBER", "ProducerState", "UnfilledGap")
+__all__ = ("NO_MEMBER", "UNREAD", "ProducerState", "UnfilledGap")
 
 NO_MEMBER: Final = MemberKey(b"")
 
 
 class UnfilledGap(msgspec.Struct, array_like=True, frozen=True):
-    """A gap whose events may still arrive."""
+    """A gap whose events may still arrive.
+
+    Results wait for it while it has `awaited_until_ns`, and it can be filled while it has `ends`. A gap that
+    was filled during the wait stays without `ends` until the producer's next frame ends the wait.
+    """
 
     #: the timestamp of the frame that has revealed it
     hlc: Stamp
@@ -75,3 +79,7 @@ class ProducerState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def complete_until(self, time_ns: int) -> ProducerState:
         """Return it with another `complete_until_ns`."""
         return msgspec.structs.replace(self, compared_ns=(time_ns,) if time_ns else ())
+
+
+#: The state of a producer that an offset does not have.
+UNREAD: Final = ProducerState()

@@ -14,11 +14,7 @@ from msgspec import structs
 
 from meshfold_consensus import Token
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import (
-    MeshfoldError,
-    StoreDamaged,
-    WiringError,
-)
+from meshfold_core.errors import MeshfoldError, StoreDamaged, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
@@ -38,6 +34,7 @@ from meshfold_mesh.durable.client.route_states import RouteStates
 from meshfold_mesh.durable.client.schemas import SchemaCache
 from meshfold_mesh.durable.client.store_watch import StoreWatch
 from meshfold_mesh.durable.client.store_watches import StoreWatches
+from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.client.vouchers import Vouchers
 from meshfold_mesh.durable.client.writers import Writers
 from meshfold_mesh.durable.compression import compression_of
@@ -58,10 +55,9 @@ from meshfold_mesh.durable.ranges import SeqRange
 from meshfold_mesh.durable.reading.broker_batches import BrokerBatches
 from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.log_reader import LogReader, MergedBatches
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.durable.reading.site_frames import SiteFrames
-from meshfold_mesh.durable.reading.unread_events import (
-    StoredTimes,
-)
+from meshfold_mesh.durable.reading.unread_events import StoredTimes
 from meshfold_mesh.durable.supersessions import KnownSupersessions
 from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.member.connection import BrokerConnection
@@ -106,7 +102,7 @@ from meshfold_mesh.protocol.streams import alias_of
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.voter_client import VoterClient
-from meshfold_security import Identity
+from meshfold_security import Header, Identity
 from meshfold_security.seal import BatchFields
 from meshfold_security.stamps import Stamp, stamp_ms
 from meshfold_security.stored import stored_address
@@ -471,8 +467,16 @@ class DurableLog:
             raise
         return numbers[0]
 
-    def entries(self, routes: Sequence[Route[Any]], offset: ReaderOffset | None = None) -> EntryReader:
-        """Return a reader of the entries of routes as they are stored: encrypted and unverified."""
+    def entries(
+        self,
+        routes: Sequence[Route[Any]],
+        offset: ReaderOffset | None = None,
+        has_own_entries: Callable[[], bool] = bool,
+    ) -> EntryReader:
+        """Return a reader of the entries of routes as they are stored: encrypted and unverified.
+
+        :param has_own_entries: called before each new consumer, for `FollowRoutes.has_own_entries`
+        """
         start = offset or ReaderOffset()
         routes = [route for route in routes if not route.local]
         first_after = start.stream_offset
@@ -483,15 +487,14 @@ class DurableLog:
             # A reader that continues has met the writers already.
             is_first = after == first_after
             matches = await self.route_states.of_matches(routes, start.partitions, writers=is_first)
-            addresses = [route.address for route in routes]
             query = FollowRoutes(
-                addresses,
+                [route.address for route in routes],
                 inbox,
                 after,
                 start.since_ns,
                 pushed_max=0,
                 partitions=start.partitions,
-                has_own_entries=reader.has_own_entries(),
+                has_own_entries=has_own_entries(),
             )
             if (puller := reader.puller) is not None:
                 query = structs.replace(query, pushed_max=puller.pushed_max, replaces=puller.inbox)
@@ -523,11 +526,16 @@ class DurableLog:
         return NOTHING
 
     def ranges(
-        self, route: Route[Any], ranges: Sequence[SeqRange], generation: str, index: IndexPart | None = None
+        self,
+        route: Route[Any],
+        ranges: Sequence[SeqRange],
+        generation: str,
+        index: IndexPart | None = None,
+        accepts: Callable[[StreamMessage], bool] | None = None,
     ) -> RangeReader:
         """Return a reader of a route's entries, or of a part of its index, in some ranges of the stream.
 
-        The reader raises `StoreDamaged` if the stream is no longer in the generation of the ranges.
+        The reader skips what `accepts` rejects. It raises `StoreDamaged` once the stream leaves `generation`.
         """
 
         async def follow(inbox: str, first_seq: int) -> FollowResponse:
@@ -551,6 +559,7 @@ class DurableLog:
             follow=follow,
             release=lambda inbox: self._local.scope.spawn("releasing a consumer", release(inbox)),
             ranges=ranges,
+            accepts=accepts,
         )
 
     def subjects(self, declared: DeclareResponse) -> Subjects:
@@ -577,6 +586,7 @@ class DurableLog:
         in_home_order: bool = False,
         ordered: Collection[Route[Any]] = (),
         counts_rejections: bool = True,
+        on_forged_key: Callable[[Header], object] | None = None,
     ) -> LogReader:
         """Return a reader of the batches of up to 64 routes, which may have placeholders.
 
@@ -594,37 +604,39 @@ class DurableLog:
         :param ordered: the routes that results use without waiting for them, such as tables. With
             `progress`, the events that the store has lost of these are a gap until they are refilled
         :param counts_rejections: False if another reader is going to read the same frames
+        :param on_forged_key: called with the header of each frame whose key has never existed
         """
         self.uses_shreddable_route |= any(map(self.is_shreddable, routes))
         for route in routes:
             self.require_local(route)
         start = offset or ReaderOffset()
         start.began_ns = start.began_ns or self._me.clock.now_ms() * 10**6
-        entries = self.entries(routes, start)
-        broker = self.batches(
-            entries,
-            routes,
-            start,
+        settings = ReaderSettings(
             lasting=offset is not None,
             own=own,
             progress=progress,
             in_home_order=in_home_order,
             ordered=ordered,
             counts_rejections=counts_rejections,
+            on_forged_key=on_forged_key,
         )
+
+        def create_broker(has_own_entries: Callable[[], bool] = bool) -> BrokerBatches:
+            return self.batches(self.entries(routes, start, has_own_entries), routes, start, settings)
+
         if offset is None or not own:
-            return LogReader(broker, None)
+            return LogReader(create_broker(), None)
         merged = MergedBatches(
             scope=self._local.scope,
             outboxes=self.outboxes,
             opener=self.opener,
-            broker=broker,
+            create_broker=create_broker,
             routes=routes,
             hears_voters=lambda: self.policy_sync.hears_voters,
             now_ms=self._me.clock.now_ms,
             check_s=lambda: self._me.reporting.query_s,
         )
-        return LogReader(broker, merged)
+        return LogReader(merged.broker, merged)
 
     @property
     def is_connected(self) -> bool:
@@ -651,13 +663,7 @@ class DurableLog:
         entries: EntryReader,
         routes: Sequence[Route[Any]],
         offset: ReaderOffset,
-        *,
-        lasting: bool = False,
-        own: bool = True,
-        progress: bool = False,
-        in_home_order: bool = False,
-        ordered: Collection[Route[Any]] = (),
-        counts_rejections: bool = True,
+        settings: ReaderSettings,
     ) -> BrokerBatches:
         """Return a reader that verifies, decrypts and deduplicates entries. See `follow`."""
         return BrokerBatches(
@@ -665,15 +671,11 @@ class DurableLog:
             sites=self._sites,
             groups=self.groups,
             route_states=self.route_states,
-            reject=self._diagnostics.refusals.reject if counts_rejections else lambda *_: None,
+            reject=self._diagnostics.refusals.reject if settings.counts_rejections else lambda *_: None,
             entries=entries,
             routes=routes,
             offset=offset,
-            lasting=lasting,
-            reads_outboxes=own,
-            progress=progress,
-            in_home_order=in_home_order,
-            ordered=ordered,
+            settings=settings,
         )
 
     async def state(self, route: Route[Any]) -> RouteState | None:

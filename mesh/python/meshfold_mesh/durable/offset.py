@@ -300,8 +300,8 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         """
         for batch in reversed(unfinished):
             name = producer_key(batch.route.addr.tag, batch.producer)
-            if batch.states is not None and name in self.producers:
-                before, after = batch.states
+            if batch.findings.states is not None and name in self.producers:
+                before, after = batch.findings.states
                 if batch.count and self.has(batch.source, batch.first_seq, batch.first_seq):
                     # No gap is found before a batch that was begun.
                     before = msgspec.structs.replace(before, missing=after.missing)

@@ -27,6 +27,7 @@ from meshfold_mesh.durable.reading.frames import StoredFrame, StoredFrames
 from meshfold_mesh.durable.reading.home_position import Completeness, HomeEntry, HomePosition
 from meshfold_mesh.durable.reading.mirrored import MirroredBatch, unwrap
 from meshfold_mesh.durable.reading.missing_events import MissingEvents
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.trust import MeshTrust
@@ -109,7 +110,7 @@ class FrameCollector:
         self._sealing = sealing
         self._refusals = refusals
         self.entries = log.entries([route], offset)
-        self._numbering = Deduplicator(offset, refusals.reject)
+        self._numbering = Deduplicator(offset, refusals.reject, ReaderSettings(lasting=True))
         self._missing = MissingEvents(offset, [route])
         self._following: FollowResponse | None = None
         self._frames = StoredFrames(self.entries, [route], self._numbering, refusals.reject, self._count)

@@ -157,9 +157,12 @@ class HandlerInputs:
     def _follow(self) -> LogReader:
         if self.log_reader is None:
             self.log_reader = self._context.log.follow(
-                [self._route], self._read, own=self._reads_outboxes, in_home_order=True
+                [self._route],
+                self._read,
+                own=self._reads_outboxes,
+                in_home_order=True,
+                on_forged_key=self._drop_forged,
             )
-            self.log_reader.deduplicator.on_forged_key = self._drop_forged
         return self.log_reader
 
     async def next(self) -> ReadBatch | None:
@@ -260,10 +263,10 @@ class HandlerInputs:
             self._state.commands.expire_skip_rules(self._context.me.clock.physical.now()[0])
 
     def _count_gaps(self, batch: Batch) -> None:
-        if batch.missed:
-            self._drop(batch, batch.loss_reason, batch.missed)
-        if batch.recovered or batch.resent:
-            self._state.counters["recovered"] += batch.recovered + batch.resent
+        if batch.findings.missed:
+            self._drop(batch, batch.findings.loss_reason, batch.findings.missed)
+        if batch.findings.recovered or batch.findings.resent:
+            self._state.counters["recovered"] += batch.findings.recovered + batch.findings.resent
             self._dropped["link_loss"] -= self.accounts.recover(batch)
 
     def _offer(self, opened: OpenBatch, pending: set[int], events: list[Event[Any]]) -> StoredTicket:

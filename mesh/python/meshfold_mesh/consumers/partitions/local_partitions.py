@@ -111,7 +111,11 @@ class LocalPartitions:
             events = [event for part in usable for event in part.events]
             report = events_report(events, self._input_time(batch))
         is_for_all = bool(
-            letters or batch.missed or batch.recovered or batch.late or batch.has_reader_reports
+            letters
+            or batch.findings.missed
+            or batch.findings.recovered
+            or batch.findings.late
+            or batch.findings.has_reports
         )
         return SplitBatch(
             batch, stream_offset, decoded._replace(items=letters), shares, is_for_all, report, usable

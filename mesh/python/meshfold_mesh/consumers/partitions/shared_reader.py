@@ -257,7 +257,7 @@ class SharedReader:
         if split is not None:
             for member in self.members:
                 member.add(split)
-        self._recent.add(None if split is None or split.batch.missed else split, self._now())
+        self._recent.add(None if split is None or split.batch.findings.missed else split, self._now())
         if split is None and self.caught_up:
             self._wake_members()
 
@@ -359,7 +359,7 @@ class SharedReader:
         ours = event_numbers(self.offset_before(batches))
         theirs = event_numbers(offset)
         for batch in (*(split.batch for split in batches), *(self.unsplit[:1] if self.unsplit else ())):
-            if not (batch.previous_seq or batch.is_progress) and batch.source not in theirs:
+            if not (batch.findings.previous_seq or batch.is_progress) and batch.source not in theirs:
                 # A reader that began in the middle has all numbers before its first one.
                 ours.pop(batch.source, None)
         return batches if ours == theirs else None

@@ -72,11 +72,11 @@ class SplitBatch:
 
     def _batch_from(self, seq: int) -> Batch:
         batch = self.batch.without_reader_reports()
-        recovered = min(batch.recovered, max(0, batch.last_seq + 1 - seq))
-        states = batch.states and (batch.states[1], batch.states[1])
-        return structs.replace(
-            batch, seen=seq - batch.first_seq, missed=0, recovered=recovered, resent=0, states=states
-        )
+        findings = batch.findings
+        recovered = min(findings.recovered, max(0, batch.last_seq + 1 - seq))
+        states = findings.states and (findings.states[1], findings.states[1])
+        findings = structs.replace(findings, missed=0, recovered=recovered, resent=0, states=states)
+        return structs.replace(batch, seen=seq - batch.first_seq, findings=findings)
 
 
 def without_events(items: Sequence[WorkItem], numbers: range | set[int]) -> list[WorkItem]:

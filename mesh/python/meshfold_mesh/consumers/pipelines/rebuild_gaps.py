@@ -154,7 +154,7 @@ class RebuildGaps:
     def check_batch(self, batch: Batch) -> None:
         """Record the events that precede the start of the reader, but not that of the state."""
         if self._spec.is_stateful and (self._rewind or self._has_start_time) and not self._start_ns:
-            for gap in batch.gaps:
+            for gap in batch.findings.gaps:
                 if gap.cause == "before_start" and gap.until_ns is not None:
                     own = InputGap(batch.route.address, gap.until_ns, is_filled=gap.is_filled)
                     self.missing.add(own, (batch.producer, gap.id))

@@ -111,7 +111,7 @@ class CurrentBatch:
         batch = self.batch
         return (
             self.items[0].action
-            if self.items and batch.is_progress and not batch.has_reader_reports
+            if self.items and batch.is_progress and not batch.findings.has_reports
             else None
         )
 
@@ -252,7 +252,7 @@ class TaskInputs(ABC):
     def _add(self, batch: Batch, stream_offset: StreamOffset) -> None:
         """Queue a fetched batch, after the progress reports that precede it."""
         current = CurrentBatch(batch, stream_offset)
-        if batch.has_reader_reports and batch.count and self._graph.spec.reads_progress:
+        if batch.findings.has_reports and batch.count and self._graph.spec.reads_progress:
             rewind = self._graph.rewind
             if rewind is None or covered(rewind.passed, batch):
                 item = WorkItem([], action=partial(self._push_report, batch, b""))
@@ -266,21 +266,23 @@ class TaskInputs(ABC):
         """Return the work item with the gap of the events that a seek to an event time leaves out."""
         is_start = all(rule.is_start for rule in self._graph.commands.skip_rules)
         gap = Gap("before_start" if is_start else "lost", min(times_ns), max(times_ns))
-        return WorkItem([], action=partial(self._push_report, structs.replace(batch, gaps=(gap,)), b""))
+        return WorkItem([], action=partial(self._push_report, batch.with_findings(gaps=(gap,)), b""))
 
     def _push_report(self, batch: Batch, content: bytes) -> None:
         """Deliver what the reader reports about a batch, and then any progress of its producer."""
         self._graph.set_input_time(self._graph.input_time(batch))
-        if batch.is_progress and batch.missed:
-            self._accounts[self._routes.given(batch.route)].of(batch).drop(batch.loss_reason, batch.missed)
-        if batch.has_reader_reports:
+        if batch.is_progress and batch.findings.missed:
+            self._accounts[self._routes.given(batch.route)].of(batch).drop(
+                batch.findings.loss_reason, batch.findings.missed
+            )
+        if batch.findings.has_reports:
             self._graph.rebuild.check_batch(batch)
             rewind = self._graph.rewind
             if rewind is not None:
                 # The next run continues from another offset, whose reader would never end the wait.
-                batch = structs.replace(batch, is_missing=None)
-            if rewind is not None and batch.gaps:
-                batch = structs.replace(batch, gaps=tuple(self._graph.without_kept_results(batch.gaps)))
+                batch = batch.with_findings(is_missing=None)
+            if rewind is not None and batch.findings.gaps:
+                batch = batch.with_findings(gaps=tuple(self._graph.without_kept_results(batch.findings.gaps)))
             self._push_all(RouteReport(batch.route, *report) for report in batch.reader_reports())
         try:
             if content:
@@ -641,15 +643,17 @@ class TaskInputs(ABC):
     def _account(self, accounts: Accounts, batch: Batch, usable: int, unusable: int) -> None:
         """Count the events of a batch, and what is missing before it."""
         account = accounts.of(batch)
-        if batch.missed:
-            account.drop(batch.loss_reason, batch.missed)
+        if batch.findings.missed:
+            account.drop(batch.findings.loss_reason, batch.findings.missed)
         if unreadable := self.reader.unreadable - self._unreadable:
             account.drop("epoch_unknown", unreadable)
             self._unreadable += unreadable
-        if usable and (batch.is_out_of_order or (batch.is_refilled and self._graph.spec.ordered_inputs)):
+        if usable and (
+            batch.findings.is_out_of_order or (batch.is_refilled and self._graph.spec.ordered_inputs)
+        ):
             self._graph.counters["reordered"] += usable
-        if batch.recovered or batch.resent:
-            self._graph.counters["recovered"] += batch.recovered + batch.resent
+        if batch.findings.recovered or batch.findings.resent:
+            self._graph.counters["recovered"] += batch.findings.recovered + batch.findings.resent
             accounts.recover(batch)
         # An unusable event leaves `delivered` when it gets its dead letter, or is skipped.
         account.offered += usable + unusable

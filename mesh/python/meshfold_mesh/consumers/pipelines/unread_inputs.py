@@ -74,7 +74,7 @@ class UnreadInputs:
 
     def needs_times(self, batch: Batch) -> bool:
         """Return whether `read_times` has to succeed before the next batch."""
-        if (batch.is_refilled or batch.is_missing) and self._events is None:
+        if (batch.is_refilled or batch.findings.is_missing) and self._events is None:
             self._is_due |= batch.stored_ns != self._read_at_ns
         return self._is_due or self._has_stopped
 
@@ -129,7 +129,7 @@ class UnreadInputs:
         inputs = graph.spec.inputs
         if self._reading is None:
             is_in_order = has_one_writer(inputs, reader.route_states) and not (
-                batch.is_missing or graph.head.held or graph.task.has_windows
+                batch.findings.is_missing or graph.head.held or graph.task.has_windows
             )
             if is_in_order and graph.rewind is None:
                 self._is_due = graph.head.is_replaying = False

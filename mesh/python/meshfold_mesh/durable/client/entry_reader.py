@@ -125,8 +125,6 @@ class EntryReader:
         self.caught_up = False
         #: The response that created the current consumer.
         self.following = FollowResponse(0)
-        #: Called before a consumer is created. See `FollowRoutes.has_own_entries`.
-        self.has_own_entries: Callable[[], bool] = bool
 
     @property
     def is_bypassed(self) -> bool:

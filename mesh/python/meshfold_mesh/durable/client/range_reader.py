@@ -39,6 +39,7 @@ class RangeReader(EntryReader):
         follow: Callable[[str, int], Awaitable[FollowResponse]],
         release: Callable[[str], object],
         ranges: Sequence[SeqRange],
+        accepts: Callable[[StreamMessage], bool] | None,
     ) -> None:
         super().__init__(
             me, connection, problems, jetstream, self._follow_range, StreamOffset(), downlink=downlink
@@ -51,7 +52,7 @@ class RangeReader(EntryReader):
         #: That bound applies only from this message on. See `FollowResponse.end_seq`.
         self._end_seq = 0
         #: `poll` skips the messages for which this returns False.
-        self.accepts: Callable[[StreamMessage], bool] = lambda _: True
+        self._accepts = accepts or (lambda _: True)
         self.caught_up = not ranges
 
     @property
@@ -84,7 +85,7 @@ class RangeReader(EntryReader):
                 ranges.popleft()
             self._left = None
         self.caught_up = not ranges
-        return message if message is not None and is_wanted and self.accepts(message) else None
+        return message if message is not None and is_wanted and self._accepts(message) else None
 
     async def close(self) -> None:
         """See `EntryReader.close`."""

@@ -88,7 +88,7 @@ class HistoryGaps(msgspec.Struct, array_like=True):
             span.last_seq = last.seq
             span.last_ns = last.time
         self._record_entry(batch.route, batch.seq, first_ns)
-        if batch.gaps and batch.loss_reason == "site_expired":
+        if batch.findings.gaps and batch.findings.loss_reason == "site_expired":
             self._record_dropped(batch)
         self._add(batch.route, run_key(batch.producer, batch.incarnation), span)
 
@@ -96,7 +96,9 @@ class HistoryGaps(msgspec.Struct, array_like=True):
         route = batch.route.text
         runs = self.runs.get(route, {})
         ends_ns = [spans[-1].last_ns for run, spans in runs.items() if tags_of(run)[0] == batch.producer]
-        lost_ns = [gap.until_ns for gap in batch.gaps if gap.cause == "lost" and gap.until_ns is not None]
+        lost_ns = [
+            gap.until_ns for gap in batch.findings.gaps if gap.cause == "lost" and gap.until_ns is not None
+        ]
         if ends_ns and lost_ns and run_key(batch.producer, batch.incarnation) not in runs:
             times_ns = [max(ends_ns), *lost_ns, *self.dropped.get(route, ())]
             self.dropped[route] = min(times_ns), max(times_ns)

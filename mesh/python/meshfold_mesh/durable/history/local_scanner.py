@@ -20,6 +20,7 @@ from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.local_client import LocalClient
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.deduplicator import Deduplicator
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.durable.summary import SUMMARY
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.local_routes import LOCAL_BATCHES, LOCAL_SUMMARIES, LocalOutbox, LocalRange
@@ -102,7 +103,7 @@ class LocalScanner(Scanner):
     async def _read(self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
         assert isinstance(index, _LocalRouteIndex)
         tag = self.route.addr.tag
-        deduplicator = Deduplicator(offset, self.refusals.reject, lasting=False)
+        deduplicator = Deduplicator(offset, self.refusals.reject, ReaderSettings())
         for first, last in plan.ranges:
             for base, outbox in index.outboxes.items():
                 after = max(0, first - base - 1)

@@ -102,7 +102,7 @@ async def provisional_results(
     async with aclosing(_results(scanner, index, wanted, span.last_seq)) as results:
         async for batch, events in results:
             highest = highest_hlc[batch.producer] = max(batch.hlc, highest_hlc.get(batch.producer, 0))
-            is_ordered &= batch.hlc == highest and not batch.late
+            is_ordered &= batch.hlc == highest and not batch.findings.late
             for event in events:
                 if event.provisional:
                     updates[result_key(event)] = _Update(event, batch.hlc)

@@ -1,11 +1,20 @@
-"""The gaps that sequence numbers do not show: those that producers report, and those of rejected frames."""
+"""`ReportedGaps`: the gaps of a history query that sequence numbers do not show.
+
+Suppose that a sensor is unplugged from 10:00 to 10:05. Its events are numbered without a gap, but its source
+reports one twice, under the same id: first without an end, then with it. A query keeps the newest report of
+each gap, if that concerns its selection. A frame that the query has rejected is a gap, too.
+
+The gaps travel in the query's cursor, so their number is limited. Beyond a limit they are merged, which may
+widen a gap.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from meshfold_core.history.gap import Gap, GapReason
 from meshfold_mesh.delivery.batch import Batch
@@ -17,9 +26,8 @@ from meshfold_native import limit_report, report_gaps, split_key
 
 __all__ = ("ReportedGaps",)
 
-#: A cursor contains the gaps. Beyond so many, further ones are merged by reason.
+#: The gaps, and the outages, that are listed one by one.
 GAPS_MAX: Final = 64
-#: The same for outages, which are merged by route.
 OUTAGES_MAX: Final = 256
 #: The reasons that differ from the names of their causes, because they are about the input of a pipeline.
 _REASONS: Final = {"lost": "input_lost", "late_version": "late"}
@@ -36,65 +44,79 @@ class _Reported(msgspec.Struct, array_like=True):
     root: bytes
 
     def include(self, other: _Reported) -> None:
+        """Widen this gap so that it covers another one. None means any time, device or key."""
         self.since = None if self.since is None or other.since is None else min(self.since, other.since)
         self.until = None if self.until is None or other.until is None else max(self.until, other.until)
         self.device = self.device if self.device == other.device else None
         self.key = self.key if self.key == other.key else None
         self.root = self.root if self.root == other.root else b""
 
+    def public(self, name_of: Callable[[bytes], str]) -> Gap:
+        root = name_of(self.root) if self.root else None
+        return Gap(self.route, self.reason, None, self.since, self.until, self.device, self.key, root)
+
 
 class ReportedGaps(msgspec.Struct, array_like=True):
     """The gaps that one query has read and selected."""
 
-    #: by producer and id
+    #: By producer and id. Beyond `GAPS_MAX`, there is one merged gap for each reason.
     known: dict[bytes, _Reported] = {}
-    #: those with the reason `not_measured`. They are many, and must not displace the others
+    #: The gaps with the reason `not_measured`, which are many, and must not displace the others. By producer,
+    #: id and route. Beyond `OUTAGES_MAX`, those that have ended are merged into one for each route.
     outages: dict[bytes, _Reported] = {}
-    #: by route: how many of its merged outages have not ended, and what they cover
+    #: By route: the number of further outages that have not ended, which is above 0, and their merged gap.
+    #: They are kept apart, because a merged gap without an end could never get one.
     open_outages: dict[str, tuple[int, _Reported]] = {}
 
     def record(self, report: Batch, selection: Selection, device: str | None, superseded_ns: int) -> None:
         """Apply a progress report.
 
         :param device: what the placeholders of the route stand for
+        :param superseded_ns: the time from which a rewind has replaced the results of its producer
         :raises DecodeError: if it is malformed
         """
+        # The reader itself reports the losses of a mirror. Those are events of this route, not of an input.
         is_of_mirror = report.producer == MIRROR_LOSSES
-        content = report.reports[0][1] if is_of_mirror else report.meta
+        content = report.findings.reports[0][1] if is_of_mirror else report.meta
         if superseded_ns < NEVER:
             content = limit_report(content, superseded_ns, report.stored_ns)
         for gap in report_gaps(content, report.producer, device):
+            # 1. This report of the gap replaces the previous one.
             name = report.producer + gap.id.to_bytes(8)
             self.known.pop(name, None)
-            own, key = split_key(gap.key)
-            own = own or device
-            has_device = None in (own, selection.device) or f"{selection.device}/".startswith(f"{own}/")
+            # 2. Skip a gap that no report selects: one of another device or key, or that begins too late.
+            gap_device, key = split_key(gap.key)
+            gap_device = gap_device or device
+            has_device = None in (gap_device, selection.device) or f"{selection.device}/".startswith(
+                f"{gap_device}/"
+            )
             has_key = gap.scope != "key" or selection.key in (None, key)
             if not (has_device and has_key and selection.overlaps(gap.since_ns, None)):
                 continue
+            # 3. Keep it, unless it is filled or has ended before the selection.
             is_selected = not gap.is_filled and selection.overlaps(gap.since_ns, gap.until_ns)
             reason: GapReason = msgspec.convert(_REASONS.get(gap.cause, gap.cause), GapReason)
-            new = _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, own, key, gap.root)
+            new = _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, gap_device, key, gap.root)
             if reason == "not_measured":
                 self._record_outage(name + report.route.tag, new, is_selected=is_selected)
             elif is_selected:
-                self._add(
-                    name, msgspec.structs.replace(new, reason="lost", root=b"") if is_of_mirror else new
-                )
+                self._add(name, replace(new, reason="lost", root=b"") if is_of_mirror else new)
 
     def _record_outage(self, name: bytes, new: _Reported, *, is_selected: bool) -> None:
-        count, merged = self.open_outages.pop(new.route, (0, new))
-        if self.outages.pop(name, None) is None and new.until is not None:
-            count -= 1
+        still_open, merged = self.open_outages.pop(new.route, (0, new))
+        was_listed = self.outages.pop(name, None) is not None
+        if new.until is not None and not was_listed:
+            # Merged outages have no names, so any unknown end is taken to be that of one of them.
+            still_open -= 1
         if is_selected and len(self.outages) < OUTAGES_MAX:
             self.outages[name] = new
         elif is_selected and new.until is None:
-            count += 1
+            still_open += 1
             merged.include(new)
         elif is_selected:
             self.outages.setdefault(new.route.encode(), new).include(new)
-        if count > 0:
-            self.open_outages[new.route] = count, merged
+        if still_open > 0:
+            self.open_outages[new.route] = still_open, merged
 
     def record_rejection(self, route: str, device: str | None) -> None:
         """Record that a route lacks events of any time, because a frame was rejected."""
@@ -108,19 +130,8 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         else:
             self.known.setdefault(new.reason.encode(), new).include(new)
 
-    def gaps(self, name_of: Callable[[bytes], str]) -> Iterator[Gap]:
-        """Yield each gap once, although several stages or partitions may have reported it."""
+    def gaps(self, name_of: Callable[[bytes], str]) -> Iterable[Gap]:
+        """Return each gap once, although several stages or partitions may have reported it."""
         merged = (outage for _, outage in self.open_outages.values())
-        yield from dict.fromkeys(
-            Gap(
-                own.route,
-                own.reason,
-                None,
-                own.since,
-                own.until,
-                own.device,
-                own.key,
-                name_of(own.root) if own.root else None,
-            )
-            for own in (*self.known.values(), *self.outages.values(), *merged)
-        )
+        reported = *self.known.values(), *self.outages.values(), *merged
+        return dict.fromkeys(gap.public(name_of) for gap in reported)

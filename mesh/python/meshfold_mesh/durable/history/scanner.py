@@ -20,6 +20,7 @@ from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.durable.writing.snapshots import load_values
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.store import RouteState
@@ -120,13 +121,14 @@ class Scanner:
             self.on_progress()
             return not plan.skipped or plan.accepts(entry)
 
-        entries = self.log.ranges(index.route, plan.ranges, index.generation)
-        entries.accepts = accepts
-        batches = self.log.batches(entries, [index.route], offset)
-        batches.reads_payloads = self.reads_payloads
-        batches.reads_gaps = self.on_gaps is not None
-        batches.deduplicator.on_unreadable = self._record_unreadable
-        batches.deduplicator.on_rejected = self.on_rejected
+        entries = self.log.ranges(index.route, plan.ranges, index.generation, accepts=accepts)
+        settings = ReaderSettings(
+            payloads=self.reads_payloads,
+            gaps=self.on_gaps is not None,
+            on_unreadable=self._record_unreadable,
+            on_rejected=self.on_rejected,
+        )
+        batches = self.log.batches(entries, [index.route], offset, settings)
         try:
             while not batches.caught_up:
                 batch = await batches.poll(join=False)

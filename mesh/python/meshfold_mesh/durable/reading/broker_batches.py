@@ -8,10 +8,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
-
-from msgspec.structs import replace
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.logs import get_logger
@@ -44,6 +42,7 @@ from meshfold_mesh.durable.reading.lost_entries import LostEntries
 from meshfold_mesh.durable.reading.mirror_losses import MIRROR_LOSSES, report_of_loss
 from meshfold_mesh.durable.reading.missing_events import MissingEvents
 from meshfold_mesh.durable.reading.read_ahead import ReadAhead
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.durable.reading.site_frames import SiteFrames
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
 from meshfold_mesh.protocol.store import FollowResponse
@@ -86,48 +85,49 @@ class BrokerBatches:
         entries: EntryReader,
         routes: Sequence[Route[Any]],
         offset: ReaderOffset,
-        lasting: bool,
-        reads_outboxes: bool,
-        progress: bool,
-        in_home_order: bool,
-        ordered: Collection[Route[Any]],
+        settings: ReaderSettings,
     ) -> None:
         #: whether progress reports are returned. Otherwise they are passed without being verified
-        self.progress = progress
+        self.progress = settings.progress
         #: whether those with gaps are returned in any case
-        self.reads_gaps = False
+        self.reads_gaps = settings.gaps
         #: whether it returns the snapshots of a route that also has a history
         self.reads_snapshots = False
         #: the addresses of such routes
         self._with_both: set[str] = set()
-        #: whether payloads are decrypted, if this node may read them
-        self.reads_payloads = True
+        self._reads_payloads = settings.payloads
         self._opener = opener
         self._sites = sites
         self._groups = groups
         self.reject = reject
         self._route_states = route_states
         self.entries = entries
-        self.deduplicator = Deduplicator(offset, reject, lasting=lasting)
-        self.deduplicator.gaps.reads_progress = progress
-        self.missing = MissingEvents(offset, routes, reads_outboxes=reads_outboxes)
-        self.deduplicator.awaits_refill = self.missing.awaits_refill
-        self.deduplicator.gaps.route_state = self.missing.state
+        self.missing = MissingEvents(offset, routes, reads_outboxes=settings.own)
+        order = None
+        if settings.in_home_order and may_need_order(routes):
+            order = HomeOrder(routes, offset.partitions, holds_overtaking=settings.progress)
+        self._order = order
+        self._released = 0
+        reads_outboxes = settings.lasting and settings.own
+        self.deduplicator = Deduplicator(
+            offset,
+            reject,
+            settings,
+            own_tag=opener.tag if reads_outboxes else b"",
+            predecessors=opener.predecessors if reads_outboxes else None,
+            missing=self.missing,
+            held_after=None if order is None else lambda: order.resume_after,
+        )
         #: the reports that precede the first entry of the current consumer
         self._expired = deque[Batch]()
-        self._order: HomeOrder | None = None
-        self._released = 0
-        if in_home_order and may_need_order(routes):
-            order = self._order = HomeOrder(routes, offset.partitions, holds_overtaking=progress)
-            self.deduplicator.held_after = lambda: order.resume_after
-        self._lost = LostEntries(offset, routes, route_states, ordered)
-        self._lasting = lasting
+        self._lost = LostEntries(offset, routes, route_states, settings.ordered)
+        self._lasting = settings.lasting
         self._given = routes
         self._routes = RouteFinder(routes)
         #: those at the broker without placeholders
         self._singles = [route for route in routes if not (route.placeholders or route.local)]
         self._frames = StoredFrames(
-            entries, routes, self.deduplicator, reject, self.missing.count if lasting else None
+            entries, routes, self.deduplicator, reject, self.missing.count if settings.lasting else None
         )
         #: The permission that this node needs for each route. It is fixed, so that losing a grant stops the
         #: reader.
@@ -240,7 +240,7 @@ class BrokerBatches:
             await self._frames.pause()
         self._check_consumer()
         if self._expired:
-            return self.deduplicator.gaps.add_expired(self._expired.popleft())
+            return self.deduplicator.absent.add_expired(self._expired.popleft())
         if self._order is not None and self._has_held_frames:
             return await self._take_held(self._order)
         if self._lost.is_active and not self._frames.is_inside_entry:
@@ -289,7 +289,7 @@ class BrokerBatches:
             self._frames.reject(frame, error)
         order.pop()
         deduplicator.advance()
-        return replace(batch, is_out_of_order=True) if batch and is_out_of_order else batch
+        return batch.with_findings(is_out_of_order=True) if batch and is_out_of_order else batch
 
     def _take_next_events(self, *, join: bool) -> Batch | None:
         """Take the next frame if it was opened ahead, and continues the events of its writer."""
@@ -340,7 +340,7 @@ class BrokerBatches:
         if self._lasting and following is not self._following and self.entries.is_open:
             self._following = following
             self.missing.begin(following)
-            self.deduplicator.gaps.confirmed = frozenset(following.confirmed)
+            self.deduplicator.absent.begin(following.confirmed)
             states = (following.routes.get(route.address) for route in self._given)
             if lost := sum(state.lost_events for state in states if state is not None):
                 _log.warning(
@@ -364,7 +364,7 @@ class BrokerBatches:
             report
             for route in self.missing.routes_in(following)
             if (state := following.routes.get(route.address)) is not None and state.expired_writers
-            for report in deduplicator.gaps.expired_writers(route, state, deduplicator.own_tag)
+            for report in deduplicator.absent.expired(route, state, deduplicator.own_tag)
         )
         self._expired = deque(sorted(reports, key=lambda report: report.stored_ns))
 
@@ -432,7 +432,11 @@ class BrokerBatches:
             return await self._take_original(frame, frame.crossing)
         if opened is None or is_from_voter(opened.header):
             opened = await self._opener.open(
-                frame, action, self.deduplicator, may_skip=self._may_skip(route), payloads=self.reads_payloads
+                frame,
+                action,
+                self.deduplicator,
+                may_skip=self._may_skip(route),
+                payloads=self._reads_payloads,
             )
         if opened is None:
             return None
@@ -511,7 +515,11 @@ class BrokerBatches:
         return report_of_loss(self.deduplicator.offset, frame, crossing.home, crossing.voucher.producer.tag)
 
     def _explained(self, batch: Batch | None) -> Batch | None:
-        if batch is None or not self._lasting or (batch.schema_id in _WITHOUT_EVENTS and not batch.missed):
+        if (
+            batch is None
+            or not self._lasting
+            or (batch.schema_id in _WITHOUT_EVENTS and not batch.findings.missed)
+        ):
             return batch
         self.missing.reach(batch.route, batch.seq)
         return self.missing.recover(self.missing.explain(batch))

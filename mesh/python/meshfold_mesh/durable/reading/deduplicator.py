@@ -22,6 +22,7 @@ from meshfold_mesh.base.producer_keys import (
     source_key,
 )
 from meshfold_mesh.delivery.batch import NO_SEED, Batch
+from meshfold_mesh.delivery.reader_findings import ReaderFindings
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import (
     PROGRESS_SCHEMA,
@@ -34,9 +35,13 @@ from meshfold_mesh.durable.entry import (
     is_stop,
 )
 from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
+from meshfold_mesh.durable.reading.absent_writers import AbsentWriters
 from meshfold_mesh.durable.reading.gap_detector import GapDetector
 from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition
 from meshfold_mesh.durable.reading.last_events import report_of_statement
+from meshfold_mesh.durable.reading.missing_events import MissingEvents
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
+from meshfold_mesh.member.enrolment.enrolment import Predecessors
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
@@ -61,17 +66,31 @@ class Deduplicator:
     """Tracks what one reader has received from the stream.
 
     :param reject: counts a rejection by reason and route
-    :param lasting: whether the offset is saved, in which case it must not grow with the runs of a producer
+    :param own_tag: the tag of this node, if its outboxes are read
+    :param predecessors: the nodes that it replaces, in the same case
+    :param missing: knows what the voters have said about the routes
+    :param held_after: if frames can be held back: returns where a reader has to continue to get them
     """
 
     def __init__(
-        self, offset: ReaderOffset, reject: Callable[[str, str], object], *, lasting: bool = True
+        self,
+        offset: ReaderOffset,
+        reject: Callable[[str, str], object],
+        settings: ReaderSettings,
+        *,
+        own_tag: bytes = b"",
+        predecessors: Predecessors | None = None,
+        missing: MissingEvents | None = None,
+        held_after: Callable[[], StreamOffset | None] | None = None,
     ) -> None:
         #: after the last batch that was returned
         self.offset = offset
         offset.track_changes()
         self._reject = reject
-        self._lasting = lasting
+        self.settings = settings
+        self.own_tag = own_tag
+        self._missing = missing
+        self._held_after = held_after
         #: the number of the last entry that was read
         self.entry_seq = 0
         self._furthest_ns = offset.furthest[0]
@@ -85,14 +104,8 @@ class Deduplicator:
         #: this run, from an outbox and from the broker
         self._outbox_reports: dict[ProducerKey, Stamp] = {}
         self._broker_reports: dict[ProducerKey, Stamp] = {}
-        #: the tag of this node, if its outboxes are read
-        self.own_tag = b""
-        self.gaps = GapDetector(offset, lasting=lasting)
-        #: Returns whether the store has lost events of a route. The time that evicted runs cover could
-        #: include those of a producer that states no position, so none are evicted then.
-        self.awaits_refill: Callable[[Route[Any]], bool] = lambda _: False
-        #: If frames can be held back: returns where a reader has to continue to get them.
-        self.held_after: Callable[[], StreamOffset | None] | None = None
+        self.absent = AbsentWriters(offset, predecessors)
+        self.gaps = GapDetector(offset, settings, self.absent, missing.state if missing else lambda _: None)
         #: the last entry that was read, and the last one after which no chunks were missing
         self.finished = self.resumable = offset.stream_offset
         self._chunks = Reassembler()
@@ -100,12 +113,6 @@ class Deduplicator:
         #: events that were skipped because the reader had them, and because it gets no key for them
         self.duplicates = 0
         self.unreadable = 0
-        #: called with the header of each frame whose key has never existed
-        self.on_forged_key: Callable[[Header], object] | None = None
-        #: called for each frame of events whose key this node does not get
-        self.on_unreadable: Callable[[Route[Any], Header], object] | None = None
-        #: called for each rejected frame that may have had events, with its entry's number and its header
-        self.on_rejected: Callable[[Route[Any], int, Header | None], object] | None = None
         register_invariants(self)
 
     def check_invariants(self) -> None:
@@ -119,7 +126,7 @@ class Deduplicator:
         if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
             self._chunks = Reassembler()
         self.finished = entry.stream_offset
-        if self.held_after is not None:
+        if self._held_after is not None:
             ahead = self.offset.read_ahead
             if entry.seq > ahead.seq or entry.time_ns > ahead.time_ns:
                 self.offset.read_ahead = self.finished
@@ -131,7 +138,7 @@ class Deduplicator:
             return
         offset = self.offset
         offset.stream_offset = self.resumable = self.finished
-        if self.held_after is not None and (held := self.held_after()) is not None:
+        if self._held_after is not None and (held := self._held_after()) is not None:
             offset.stream_offset = min(held, self.finished, key=HomePosition.of)
         if offset.route_offsets and offset.stream_offset.time_ns > self._furthest_ns:
             offset.route_offsets = {}
@@ -170,10 +177,10 @@ class Deduplicator:
             )
             self.unreadable += header.n_events
             self.offset.missed += header.n_events
-            if self.on_unreadable is not None:
-                self.on_unreadable(route, header)
-            if is_forged and self.on_forged_key is not None:
-                self.on_forged_key(header)
+            if self.settings.on_unreadable is not None:
+                self.settings.on_unreadable(route, header)
+            if is_forged and self.settings.on_forged_key is not None:
+                self.settings.on_forged_key(header)
 
     def previous(self, route: Route[Any], opened: Opened) -> tuple[SequenceRanges | None, bool]:
         """Return what the reader has of the run of a frame, and whether the frame's position is ahead of it.
@@ -244,10 +251,9 @@ class Deduplicator:
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
             return replace(batch, hlc=NO_STAMP)
-        self.gaps.has_overtaken = home is not None and home.has_overtaken
-        writer = b"" if producer_id and producer_id.group else sender
+        has_overtaken = home is not None and home.has_overtaken
         if header.schema_id == PROGRESS_SCHEMA:
-            return self._add_report(batch, opened, envelope, writer)
+            return self._add_report(batch, opened, envelope, has_overtaken=has_overtaken)
         if producer_id is not None:
             times = self.offset.touch(source_key(route.addr.tag, run_key(TIMES, sender)))
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
@@ -256,7 +262,8 @@ class Deduplicator:
             self.duplicates += header.n_events
             return None
         # A future time from one member of a group must not cover the later runs of the others.
-        seen = self._touch(route, source, first, header.hlc, None if writer else entry.time_ns // 10**6)
+        until_ms = entry.time_ns // 10**6 if producer_id and producer_id.group else None
+        seen = self._touch(route, source, first, header.hlc, until_ms)
         known = seen.leading(first, last)
         highest = 0 if seen.is_skipped else seen.last
         # Events that came from an outbox have no entry.
@@ -266,19 +273,24 @@ class Deduplicator:
             return None
         unfinished, read_hlc = self._unfinished.get(source, (0, 0))
         is_repeated = 0 < unfinished <= last and header.hlc <= read_hlc
-        batch = replace(
-            batch,
-            seen=known,
-            previous_seq=previous_seq,
+        findings = ReaderFindings(
             late=last < highest,
             was_missing=last < highest and not is_repeated,
-            may_repeat=self.offset.may_repeat(batch),
+            may_repeat=bool(self.offset.evicted) and self.offset.may_repeat(batch),
+            previous_seq=previous_seq,
         )
-        batch = self.gaps.check(batch, envelope.position, writer, opened.sender.name, is_repeated=is_repeated)
+        batch = self.gaps.check(
+            replace(batch, seen=known, findings=findings),
+            envelope.position,
+            opened.sender.name,
+            is_repeated=is_repeated,
+            has_overtaken=has_overtaken,
+        )
         if self.offset.since_ns and not highest:
             # A reader that began in the middle does not want the earlier events, even if they are stored
             # again. It does want those that it has missed since.
-            unwanted = first - 1 - (batch.states[1].missing if batch.states else 0)
+            states = batch.findings.states
+            unwanted = first - 1 - (states[1].missing if states else 0)
             if unwanted > 0:
                 seen.add(1, unwanted)
         seen.add(first, last)
@@ -286,26 +298,32 @@ class Deduplicator:
         seen.is_skipped = False
         return batch
 
-    def _add_report(self, batch: Batch, opened: Opened, envelope: EntryHeader, writer: bytes) -> Batch | None:
+    def _add_report(
+        self, batch: Batch, opened: Opened, envelope: EntryHeader, *, has_overtaken: bool
+    ) -> Batch | None:
         header = opened.header
         report = replace(batch, first_seq=1)
         may_repeat = batch.route.addr.tag in self.offset.route_offsets or (
-            self.held_after is not None and batch.sender != self.own_tag
+            self._held_after is not None and batch.sender != self.own_tag
         )
         if may_repeat and self.offset.has_passed(report):
             return None
         if is_retirement(header):
-            return self.gaps.retirement(report, batch.meta)
+            return self.absent.retire(report)
         if is_statement(header):
             # A reader at the route's own site asks the voters instead.
-            is_needed = self.gaps.reads_progress and batch.route.addr.site is not None
+            is_needed = self.settings.progress and batch.route.addr.site is not None
             return report_of_statement(self.offset, report) if is_needed else None
         if batch.sender == self.own_tag and (is_announcement(header) or self._is_copy(report)):
             return None
         if batch.sender == self.own_tag and is_replaceable(header):
-            report = self.gaps.with_own_retirements(report)
-        report = self.gaps.with_replay(report, opened.sender.name, envelope.producer_id)
-        return self.gaps.check(report, envelope.position, writer, opened.sender.name, is_stop=is_stop(header))
+            report = self.absent.retire_predecessors(report)
+        signer = opened.sender.name
+        if self.settings.progress:
+            report = self.absent.apply_replay(report, signer, envelope.producer_id)
+        return self.gaps.check(
+            report, envelope.position, signer, has_overtaken=has_overtaken, is_stop=is_stop(header)
+        )
 
     def _is_copy(self, report: Batch) -> bool:
         """Record a progress report of this node. Return whether it has already come on the other path."""
@@ -329,6 +347,7 @@ class Deduplicator:
             seen.correct_snapshot(first, hlc)
         seen.first_hlc = min(seen.first_hlc or hlc, hlc)
         seen.last_hlc = max(seen.last_hlc, hlc)
-        if is_new and self._lasting and not self.awaits_refill(route):
+        # The time that evicted runs cover could include lost events of a producer that states no position.
+        if is_new and self.settings.lasting and not (self._missing and self._missing.awaits_refill(route)):
             self.offset.compact_earlier_runs(source, until_ms)
         return seen

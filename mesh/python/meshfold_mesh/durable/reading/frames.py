@@ -154,11 +154,12 @@ class StoredFrames:
     def reject(self, frame: StoredFrame, error: FrameRejected) -> None:
         """Count a rejected frame, and report that its events may be missing."""
         self._reject(error.reason, frame.route.text)
-        if self._deduplicator.on_rejected is not None and error.reason not in _EXCLUDED_WRITER:
+        on_rejected = self._deduplicator.settings.on_rejected
+        if on_rejected is not None and error.reason not in _EXCLUDED_WRITER:
             header = None
             with contextlib.suppress(FrameRejected):
                 header = Header.parse(frame.data)
-            self._deduplicator.on_rejected(frame.route, frame.entry.seq, header)
+            on_rejected(frame.route, frame.entry.seq, header)
 
     def upcoming(self) -> Iterator[tuple[StreamMessage, bytes]]:
         """Yield the next frames that have arrived, each with its entry."""

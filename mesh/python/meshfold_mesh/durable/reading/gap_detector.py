@@ -1,54 +1,52 @@
-"""`GapDetector`: compares the position that each frame states with the events that a reader has.
+"""`GapDetector`: finds the events of a producer that a reader lacks, and notices when they arrive after all.
 
-It need not know why events are missing. The cause only decides whether results wait for them, and whether the
-gap is reported. This module uses no network and no clock.
+Each stored frame states its **position**: the producer's last event before it. The detector compares that
+with the last event that the reader has. Suppose that the store loses the events 4 to 6, and is refilled:
 
-It also counts the events in each gap as `Batch.missed`, and those that fill one as `Batch.recovered`. A
-producer that states no position continues from its previous sequence number, so only the gaps inside its runs
-show.
+| events read | position | `_Place` | `ReaderFindings`                                   |
+|-------------|----------|----------|----------------------------------------------------|
+| 7 to 9      | 6        | `ahead`  | 3 are missed; a gap begins; results wait for it    |
+| 4 to 6      | 3        | `in_gap` | 3 are recovered; the gap is filled                 |
+| 10          | 9        | `ahead`  | results no longer wait                             |
+| 11          | 10       | `next`   | none                                               |
 
-A reader keeps a `ProducerState` for each producer, so that it finds a gap once, and notices when it is
-filled. One that neither saves its offset nor reads progress reports needs only the sequence numbers.
+Without a position, as from `append`, only the gaps inside a run show. The offset keeps a `ProducerState` for
+each producer, so that a gap is found once. This module uses no network and no clock.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Container, Iterator
-from operator import attrgetter
-from typing import Any, Final
+from collections.abc import Callable, Iterator
+from typing import Final, Literal
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from meshfold_core.errors import DecodeError
-from meshfold_core.model.route import Route
 from meshfold_mesh.base.producer_keys import (
     ProducerKey,
-    SourceKey,
     group_of,
     member_key,
     producer_key,
-    producer_key_of,
     producer_of,
-    route_of,
     run_key,
     source_key,
-    tags_of,
 )
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.delivery.producer_state import NO_MEMBER, ProducerState, UnfilledGap
-from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, ProducerId
+from meshfold_mesh.delivery.producer_state import NO_MEMBER, UNREAD, ProducerState, UnfilledGap
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS, EVENTS_MAX, NO_INCARNATION, ProducerPosition
-from meshfold_mesh.member.enrolment.enrolment import Predecessors
-from meshfold_mesh.protocol.retirements import RETIREMENTS, WHOLE_SITE, complete_until_ns
+from meshfold_mesh.durable.reading.absent_writers import AbsentWriters, signed_ns
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
+from meshfold_mesh.protocol.retirements import complete_until_ns
 from meshfold_mesh.protocol.store import RouteState
-from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
-from meshfold_native import ANY_PRODUCER, ROUTE_WRITERS, Gap, Report, batch_times, has_stopped, replayed_since
+from meshfold_mesh.protocol.supersessions import NEVER
+from meshfold_native import Gap, batch_times, has_stopped
 from meshfold_security.replay import SEQ_GAP_MAX
-from meshfold_security.stamps import NO_STAMP, first_stamp, stamp_end_ns, stamp_ms, stamp_ns
+from meshfold_security.stamps import NO_STAMP, stamp_ms
 
-__all__ = ("GAPS_MAX", "REFILL_NS", "GapDetector", "empty_report")
+__all__ = ("GAPS_MAX", "REFILL_NS", "GapDetector")
 
 #: Results wait for missing events until their producer stores a newer frame this much later. By then it has
 #: learned of the loss, and has stored again what its outbox has.
@@ -58,135 +56,151 @@ GAPS_MAX: Final = 16
 ENDS_MAX: Final = 64
 #: A producer that has been writing for this long has a position on its disk, even if it is killed.
 SYNCED_MS: Final = 5000
-SUCCESSORS_MAX: Final = 4096
-#: For this long after a node has replaced another, its own readers expect it to continue that one.
-CONTINUE_NS: Final = 600 * 10**9
 
-_UNKNOWN: Final = ProducerState()
-#: An incarnation and a sequence number.
-_Event = tuple[bytes, int]
-
-
-def empty_report(route: Route[Any], sender: bytes, producer: bytes, seq: int, stored_ns: int) -> Batch:
-    """Return a progress report that takes the place of an entry which the stream no longer has."""
-    report = Batch(seq, route, sender, producer, NO_INCARNATION, 1, 0, PROGRESS_SCHEMA, b"", b"")
-    return replace(report, hlc=first_stamp(stored_ns // 10**6), stored_ns=stored_ns)
+#: Where a frame belongs among those that the reader has of its producer:
+#: - `next`: directly after the last one, and no gap is open
+#: - `ahead`: after the last one; events may be missing between them, or a wait may end
+#: - `in_gap`: inside a gap that can still be filled
+#: - `behind`: before the last one, but in no such gap
+_Place = Literal["next", "ahead", "in_gap", "behind"]
+_Gaps = tuple[UnfilledGap, ...]
 
 
-def _gap(known: UnfilledGap, *, is_filled: bool = False) -> Gap:
-    return Gap(known.cause, None, known.until_ns, id=known.hlc, is_filled=is_filled)
+class _Frame(Struct, gc=False):
+    """A frame that is being checked. See `GapDetector.check` for the fields without a comment."""
 
+    batch: Batch
+    position: ProducerPosition | None
+    #: the incarnation and the number of the producer's event before the frame; the number is 0 if none is
+    previous: tuple[bytes, int]
+    #: the state of the producer before the frame
+    before: ProducerState
+    is_repeated: bool
+    has_overtaken: bool
 
-def _retired(state: ProducerState, time_ns: int) -> bytes:
-    report = Report()
-    # A retirement releases windows at once, so its gap has to be prevented before.
-    if state.replayed_ns == ALL_TIMES or time_ns <= state.complete_until_ns:
-        report.stopped()
-    elif state.replayed_ns != NEVER:
-        report.resumed()
-    report.retired(time_ns)
-    # The voters may store a retirement after the first report of the successor.
-    return (report if state.replayed_ns in (None, NEVER) else report.replayed(state.replayed_ns)).encode()
+    def place(self) -> _Place:
+        batch = self.batch
+        before = self.before
+        if self.previous == (before.incarnation, before.seq) and not (before.gaps or before.skipped):
+            return "next"
+        if before.gaps and self.enclosing_gap() is not None:
+            return "in_gap"
+        if batch.incarnation == before.incarnation:
+            is_passed = batch.last_seq <= before.seq
+        else:
+            is_passed = self.is_repeated and batch.hlc < before.hlc
+        return (
+            "behind" if batch.findings.late or (batch.count and before.is_counted and is_passed) else "ahead"
+        )
 
-
-def _confirmed(state: ProducerState, producer: bytes) -> ProducerState:
-    """Apply the confirmation of an operator, who cannot know what a task had not finished."""
-    applies = producer == state.writer or state.complete_until_ns
-    return state.complete_until(NEVER) if applies else state
-
-
-def _is_awaited(gaps: tuple[UnfilledGap, ...]) -> bool:
-    return any(gap.awaited_until_ns for gap in gaps)
+    def enclosing_gap(self) -> int | None:
+        """Return the index of the first open gap that ends after one of the frame's events."""
+        batch = self.batch
+        is_newer = batch.incarnation == self.before.incarnation and batch.first_seq > self.before.seq
+        if batch.count and (batch.findings.late or not is_newer):
+            for index, gap in enumerate(self.before.gaps):
+                is_before_end = any(
+                    run == batch.incarnation and batch.first_seq <= seq for run, seq in gap.ends
+                )
+                if batch.hlc < gap.hlc or is_before_end:
+                    return index
+        return None
 
 
 class GapDetector:
     """The gaps of one reader.
 
-    :param lasting: whether the offset is saved
+    :param route_state: returns what the voters have last said about the route with an address
     """
 
-    def __init__(self, offset: ReaderOffset, *, lasting: bool) -> None:
+    def __init__(
+        self,
+        offset: ReaderOffset,
+        settings: ReaderSettings,
+        absent: AbsentWriters,
+        route_state: Callable[[str], RouteState | None],
+    ) -> None:
         self._offset = offset
-        self._lasting = lasting
-        #: whether the reader gets progress reports
-        self.reads_progress = False
-        #: returns what the voters have last said about the route with an address
-        self.route_state: Callable[[str], RouteState | None] = lambda _: None
-        #: whether the current frame has overtaken earlier ones on a link
-        self.has_overtaken = False
-        #: those of this node, if its outboxes are read
-        self.predecessors: Predecessors | None = None
-        #: the retired nodes of which an operator had confirmed, when the reader began, that they have no
-        #: unsent events. A replay needs that before it gets to their retirements
-        self.confirmed: Container[bytes] = ()
-        #: the producers whose predecessors were looked up, which takes a pass over those of the route
-        self._successors: set[bytes] = set()
+        self._settings = settings
+        self._absent = absent
+        self._route_state = route_state
 
-    def is_ahead(self, name: ProducerKey, position: ProducerPosition | None, first_seq: int) -> bool:
-        """Return whether a frame's position is beyond that of its producer, named by route tag + producer."""
-        known = self._offset.producers.get(name, _UNKNOWN)
+    def is_ahead(self, key: ProducerKey, position: ProducerPosition | None, first_seq: int) -> bool:
+        """Return whether the position of a frame counts more events than the reader has of its producer."""
+        known = self._offset.producers.get(key, UNREAD)
         if position is None or not known.is_counted:
             return False
         return (
             position.earlier_events + (position.seq if position.incarnation else first_seq - 1) > known.events
         )
 
+    def skip(self, key: ProducerKey, cause: str) -> None:
+        """Record that events of a producer were passed and not returned. Its next frame then has a gap."""
+        state = self._offset.producers.get(key) or ProducerState(producer_of(key))
+        self._offset.set_producer(key, replace(state, skipped=cause, is_counted=False).complete_until(0))
+
     def check(
         self,
         batch: Batch,
         position: ProducerPosition | None,
-        writer: bytes,
         signer: str,
         *,
         is_repeated: bool = False,
+        has_overtaken: bool = False,
         is_stop: bool = False,
     ) -> Batch:
-        """Return a new batch or a report with its gaps. Call it before its numbers are added to the offset.
+        """Return a new batch or a report with its findings. Call it before its numbers are in the offset.
 
-        :param writer: see `ProducerState`
-        :param signer: the name of that node
+        :param signer: the name of its sender
         :param is_repeated: whether an earlier run of the reader has read it, and has not finished it
+        :param has_overtaken: whether it has overtaken earlier frames on a link, which will follow
         :param is_stop: whether it says that its producer stops with nothing left to send
         """
         offset = self._offset
-        name = producer_key(batch.route.addr.tag, batch.producer)
-        before = offset.producers.get(name, _UNKNOWN)
-        member = NO_MEMBER if writer else member_key(group_of(batch.seed), batch.sender)
+        progress = self._settings.progress
+        key = producer_key(batch.route.addr.tag, batch.producer)
+        before = offset.producers.get(key, UNREAD)
+        # Any node of a group may continue its producer, so that does not end with one writer.
+        group = group_of(batch.seed)
+        writer = b"" if group else batch.sender
+        member = member_key(group, batch.sender) if group else NO_MEMBER
+
+        # 1. A report without a position, or a repeated one, shows only who signs for the producer.
+        if not batch.count and (position is None or batch.hlc <= before.hlc):
+            self._record_signer(key, batch, ProducerState(writer, name=signer, member=member))
+            return batch
+
+        # 2. Find the place of the frame, and open or fill a gap.
         previous = batch.incarnation, batch.first_seq - 1
         if position is not None and position.incarnation:
             previous = position.incarnation, position.seq
-        if not batch.count and (position is None or batch.hlc <= before.hlc):
-            # It states no position, or is a repetition.
-            known = ProducerState(writer, name=signer) if before is _UNKNOWN else before
-            until_ns = 0 if batch.hlc > known.hlc else known.complete_until_ns
-            after = replace(known, member=member).complete_until(until_ns)
-            if self.reads_progress and (before is _UNKNOWN or after != before):
-                offset.set_producer(name, after)
-            return batch
+        frame = _Frame(batch, position, previous, before, is_repeated, has_overtaken)
+        place = frame.place()
         gaps = before.gaps
-        is_late = False
-        if previous != (before.incarnation, before.seq) or gaps or before.skipped:
-            batch, gaps, is_late = self._compare(batch, position, previous, before, is_repeated=is_repeated)
-        missing = min(before.missing + batch.missed - batch.recovered, EVENTS_MAX)
-        # Callers of the HTTP API can be many, and their sequence numbers suffice until they have a gap.
-        has_state = position is not None or before.hlc or batch.missed
-        if not (self.reads_progress or (self._lasting and has_state)):
+        if place != "next":
+            batch, gaps = self._advance(frame) if place == "ahead" else self._fill(frame)
+            if progress and (gaps or before.gaps) and _is_awaited(gaps) != _is_awaited(before.gaps):
+                batch = batch.with_findings(is_missing=_is_awaited(gaps))
+        findings = batch.findings
+
+        # 3. Without progress, only a saved offset needs a state. Callers of the HTTP API can be many, so
+        # their sequence numbers suffice until they have a gap.
+        if not (
+            progress or (self._settings.lasting and (position is not None or before.hlc or findings.missed))
+        ):
             if before.skipped:
-                del offset.producers[name]
+                del offset.producers[key]
             return batch
-        is_doubtful = batch.may_repeat
-        if is_late:
+
+        # 4. Record the state after the frame. Only the newest frame moves it forward.
+        missing = min(before.missing + findings.missed - findings.recovered, EVENTS_MAX)
+        may_repeat = findings.may_repeat
+        if place in ("in_gap", "behind"):
             after = replace(before, gaps=gaps, missing=missing, member=member)
         else:
-            last = (batch.incarnation, batch.last_seq) if batch.count else previous
-            events = 0 if position is None else position.earlier_events + previous[1]
-            may_repeat = before.may_repeat or (events < before.events and batch.hlc > before.hlc)
-            if batch.count:
-                events += batch.last_seq - (previous[1] if previous[0] == batch.incarnation else 0)
-                may_repeat = may_repeat and position is not None and position.is_unchecked
-                is_doubtful |= may_repeat
-            events = min(max(0, events), EVENTS_MAX)
-            is_stopped = self.reads_progress and not (batch.count or is_stop) and has_stopped(batch.meta)
+            last, events, is_restored = _position_after(frame)
+            may_repeat |= is_restored and batch.count > 0
+            is_stopped = progress and not (batch.count or is_stop) and has_stopped(batch.meta)
             after = ProducerState(
                 writer,
                 *last,
@@ -196,332 +210,184 @@ class GapDetector:
                 name=signer,
                 replayed_ns=NEVER if is_stopped else None,
                 events=events,
-                may_repeat=may_repeat,
+                may_repeat=is_restored,
                 is_counted=True,
                 missing=missing,
                 home_ns=batch.home_ns,
                 member=member,
-                # Any node of a group may continue its producer.
                 compared_ns=(complete_until_ns(batch.hlc, batch.stored_ns),) if is_stop and writer else (),
             )
-            batch, after = self._with_confirmation(batch, after)
+            if writer in self._absent.confirmed:
+                batch, after = self._absent.apply_confirmation(batch, after)
+
+        # 5. Add the gaps that no position shows: possible repeats, and the end of the node that it replaces.
         is_first = batch.count > 0 and not before.events and batch.producer == writer
-        if self.reads_progress and (is_doubtful or is_first):
-            repeats = _repeats(batch) if is_doubtful else ()
-            inherited = self._inherited_gap(batch, signer) if is_first else ()
-            batch = replace(batch, gaps=(*batch.gaps, *repeats, *inherited))
-        offset.set_producer(name, after)
-        return replace(batch, states=(before, after))
+        if progress and (may_repeat or is_first):
+            repeats = _repeats(batch) if may_repeat else ()
+            inherited = self._absent.inherited_gap(batch, signer) if is_first else ()
+            findings = replace(findings, gaps=(*findings.gaps, *repeats, *inherited))
+        offset.set_producer(key, after)
+        return replace(batch, findings=replace(findings, states=(before, after)))
 
-    def _with_confirmation(self, batch: Batch, state: ProducerState) -> tuple[Batch, ProducerState]:
-        """Return a batch, and the state after it, for a writer that may be among `confirmed`."""
-        if state.writer not in self.confirmed:
-            return batch, state
-        if state.complete_until_ns:
-            # After this report, its silence would otherwise be a gap once it outlasts its `offline_max`.
-            batch = replace(batch, meta=Report().stopped().encode())
-        return batch, _confirmed(state, batch.producer)
+    def _record_signer(self, key: ProducerKey, report: Batch, new: ProducerState) -> None:
+        """Add a producer so that a retirement can end it, or update the group member that signs for it."""
+        if (known := self._offset.producers.get(key)) is not None:
+            # A newer report shows that it has run again since it stopped.
+            until_ns = 0 if report.hlc > known.hlc else known.complete_until_ns
+            new = replace(known, member=new.member).complete_until(until_ns)
+        if self._settings.progress and new != known:
+            self._offset.set_producer(key, new)
 
-    def _inherited_gap(self, batch: Batch, signer: str) -> Iterator[Gap]:
-        """Yield the gap of the node that the signer replaces, for the first events of the signer.
+    def _lacks_previous(self, frame: _Frame) -> bool:
+        """Return whether the producer has an event before the frame, and the offset does not."""
+        batch = frame.batch
+        run, seq = frame.previous
+        source = source_key(batch.route.addr.tag, run_key(batch.producer, run))
+        return bool(seq) and not (batch.seen or self._offset.has(source, seq, seq))
 
-        A stage applies the gaps of a writer only to that writer. So it would not taint the states that the
-        successor continues, nor the keys whose only earlier events were lost.
-        """
-        earlier = (
-            state
-            for name, state in self._offset.producers_of(batch.route.addr.tag).items()
-            if state.name == signer
-            and producer_of(name) == state.writer != batch.sender
-            and state.hlc < batch.hlc
+    def _fill(self, frame: _Frame) -> tuple[Batch, _Gaps]:
+        """For a frame that is `in_gap` or `behind`: return its batch, and the gaps that remain open."""
+        batch = frame.batch
+        gaps = frame.before.gaps
+        index = frame.enclosing_gap()
+        # Only lost events were counted as missed, and the earlier run has counted a repeated batch.
+        if not frame.is_repeated and (index is None or gaps[index].cause == "lost"):
+            batch = batch.with_findings(recovered=min(batch.count - batch.seen, frame.before.missing))
+        if index is None:
+            return batch, gaps
+        # The frame closes the ranges whose ends it has. The event before it may be the end of a new one.
+        gap = gaps[index]
+        numbers = range(batch.first_seq, batch.last_seq + 1)
+        ends = [(run, seq) for run, seq in gap.ends if run != batch.incarnation or seq not in numbers]
+        if self._lacks_previous(frame) and not any(frame.previous in other.ends for other in gaps):
+            ends.append(frame.previous)
+        kept = (replace(gap, ends=tuple(ends)),) if 0 < len(ends) <= ENDS_MAX else ()
+        if not ends:
+            batch = batch.with_findings(
+                gaps=(Gap(gap.cause, None, gap.until_ns, id=gap.hlc, is_filled=True),)
+            )
+            if gap.awaited_until_ns:
+                # The wait ends only with the next frame, because these events would otherwise be late.
+                kept = (replace(gap, hlc=NO_STAMP, ends=(), awaited_until_ns=1),)
+        return batch, (*gaps[:index], *kept, *gaps[index + 1 :])
+
+    def _advance(self, frame: _Frame) -> tuple[Batch, _Gaps]:
+        """For a frame that is `ahead`: return its batch, and the open gaps, which may include a new one."""
+        batch = frame.batch
+        before = frame.before
+        # A frame that is out of its order in the stream does not show that the time for a refill is over.
+        now_ns = 0 if frame.has_overtaken or batch.is_refilled else batch.home_ns or batch.stored_ns
+        gaps = tuple(
+            replace(gap, awaited_until_ns=0) if 0 < gap.awaited_until_ns < now_ns else gap
+            for gap in before.gaps
+            if gap.ends
         )
-        last = max(earlier, key=attrgetter("hlc"), default=_UNKNOWN)
-        # The voters may store the retirement after these events.
-        until_ns = last.retired_ns or _signed_ns(batch)
-        if last.events and last.replayed_ns is None and until_ns > last.complete_until_ns:
-            since_ns = min(stamp_ns(last.hlc), last.stored_ns)
-            yield Gap("retired", since_ns, max(since_ns, until_ns))
+        # After a crash, the broker can have more than the producer's disk. Its position then goes back.
+        run, seq = frame.previous
+        is_lacking = not (run == before.incarnation and seq <= before.seq) and self._lacks_previous(frame)
+        missed = self._count_missed(frame) if is_lacking else 0
+        # Without a position, a run can begin with any number.
+        is_lacking = is_lacking and (frame.position is not None or missed > 0)
+        if (gap := self._new_gap(frame, missed, is_lacking=is_lacking)) is None:
+            return batch, gaps
+        batch = batch.with_findings(missed=missed, gaps=(Gap(gap.cause, None, gap.until_ns, id=gap.hlc),))
+        return batch, (*gaps[1 - GAPS_MAX :], gap) if gap.ends else gaps
 
-    def _compare(
-        self,
-        batch: Batch,
-        position: ProducerPosition | None,
-        previous: _Event,
-        before: ProducerState,
-        *,
-        is_repeated: bool,
-    ) -> tuple[Batch, tuple[UnfilledGap, ...], bool]:
-        """Return the batch with its gaps, the unfilled gaps, and whether newer events have preceded it."""
-        source = source_key(batch.route.addr.tag, run_key(batch.producer, previous[0]))
-        is_lacking = bool(previous[1]) and not (
-            batch.seen or self._offset.has(source, previous[1], previous[1])
+    def _count_missed(self, frame: _Frame) -> int:
+        """Return the number of events between the reader's last one and the frame, or 0 if it has none."""
+        before = frame.before
+        run, seq = frame.previous
+        seen = self._offset.sources.get(
+            source_key(frame.batch.route.addr.tag, run_key(frame.batch.producer, run))
         )
-        is_next = batch.incarnation == before.incarnation and batch.first_seq > before.seq and not batch.late
-        inside = (index for index, gap in enumerate(before.gaps) if not is_next and _is_inside(batch, gap))
-        recovered = 0 if is_repeated else min(batch.count - batch.seen, before.missing)
-        if (index := next(inside, None)) is not None:
-            gaps, changes = _fill(before.gaps, index, batch, previous if is_lacking else None)
-            if before.gaps[index].cause == "lost":
-                batch = replace(batch, recovered=recovered)
-        elif batch.late or _precedes(batch, before, is_repeated=is_repeated):
-            return replace(batch, recovered=recovered), before.gaps, True
-        else:
-            gaps = tuple(self._after_waiting(gap, batch) for gap in before.gaps if gap.ends)
-            # After a crash, the broker can have more than the producer's disk.
-            is_lacking &= not (previous[0] == before.incarnation and previous[1] <= before.seq)
-            if is_lacking and (missed := self._count(source, position, previous, before)):
-                batch = replace(batch, missed=missed)
-            # Without a position, a run can begin with any number.
-            is_lacking &= position is not None or batch.missed > 0
-            new_gap = self._find(batch, position, previous if is_lacking else None, before)
-            changes = () if new_gap is None else (_gap(new_gap),)
-            if new_gap is not None and new_gap.ends:
-                gaps = (*gaps[1 - GAPS_MAX :], new_gap)
-        if self.reads_progress and _is_awaited(gaps) != _is_awaited(before.gaps):
-            batch = replace(batch, is_missing=_is_awaited(gaps))
-        return replace(batch, gaps=changes) if changes else batch, gaps, index is not None
-
-    def _count(
-        self, source: SourceKey, position: ProducerPosition | None, previous: _Event, before: ProducerState
-    ) -> int:
-        """Return the events after the reader's position, up to `previous`. It is 0 if it has no position."""
-        seen = self._offset.sources.get(source)
         highest = 0 if seen is None or seen.is_skipped else seen.last
-        if before.is_counted and before.incarnation == previous[0]:
+        if before.is_counted and before.incarnation == run:
             highest = max(highest, before.seq)
+        events = 0
         if highest:
-            events = previous[1] - highest
-        elif before.is_counted and position is not None:
-            events = position.earlier_events + previous[1] - before.events
-        else:
-            events = 0
+            events = seq - highest
+        elif before.is_counted and frame.position is not None:
+            events = frame.position.earlier_events + seq - before.events
         # A writer chooses its numbers, and the sum of all gaps must fit into the 64 bits of a checkpoint.
         return min(max(0, events), SEQ_GAP_MAX)
 
-    def _after_waiting(self, gap: UnfilledGap, batch: Batch) -> UnfilledGap:
-        is_over = 0 < gap.awaited_until_ns < batch.first_stored_ns
-        is_over &= not (self.has_overtaken or batch.is_refilled)
-        return replace(gap, awaited_until_ns=0) if is_over else gap
-
-    def _find(
-        self, batch: Batch, position: ProducerPosition | None, lacking: _Event | None, before: ProducerState
-    ) -> UnfilledGap | None:
+    def _new_gap(self, frame: _Frame, missed: int, *, is_lacking: bool) -> UnfilledGap | None:
+        """Return the gap before a frame that is `ahead`. One without `ends` can never be filled."""
         offset = self._offset
-        signed_ns = _signed_ns(batch)
-        if position is not None and position.incarnation == NO_INCARNATION and self._had_disk(batch, before):
-            return UnfilledGap(batch.hlc, "lost", signed_ns, ())
-        if lacking is None and not before.skipped:
+        batch = frame.batch
+        position = frame.position
+        before = frame.before
+        if position is not None and position.incarnation == NO_INCARNATION and self._had_outbox(frame):
+            return UnfilledGap(batch.hlc, "lost", signed_ns(batch), ())
+        if not (is_lacking or before.skipped):
             return None
-        until_ns = signed_ns if position is None else min(position.time_ns, signed_ns + CLOCK_SKEW_NS)
-        if lacking is None or before.skipped:
+        until_ns = signed_ns(batch)
+        if position is not None:
+            until_ns = min(position.time_ns, until_ns + CLOCK_SKEW_NS)
+        if before.skipped:
             return UnfilledGap(batch.hlc, before.skipped, until_ns, ())
-        state = self.route_state(batch.route.address)
+        # The events precede the reader's start, unless something shows that it should have got them.
+        state = self._route_state(batch.route.address)
+        runs = offset.runs_of(producer_key(batch.route.addr.tag, batch.producer))
         is_lost = bool(
             before.hlc
-            or batch.missed
+            or missed
             or offset.unclaimed.get(batch.route.address)
             or (state is not None and state.is_incomplete)
             or 0 < offset.began_ns < until_ns
-            or (not self.reads_progress and self._has_other_run(batch))
+            or (not self._settings.progress and runs.keys() - {batch.source})
         )
-        if not (is_lost or self.has_overtaken):
-            return UnfilledGap(batch.hlc, "before_start", until_ns, () if offset.since_ns else (lacking,))
-        gone_ns = max(offset.since_ns or 0, 0 if state is None else state.expired_ns)
-        # The last missing event was stored after this time. It can return even if earlier ones have expired.
-        stored_ns = max(before.stored_ns, 0 if position is None else until_ns - CLOCK_SKEW_NS)
-        is_awaited = self.has_overtaken or (batch.seq and (not gone_ns or gone_ns < stored_ns))
-        awaited_ns = batch.first_stored_ns + REFILL_NS if is_awaited else 0
-        name = producer_key(batch.route.addr.tag, batch.producer)
-        runs = (seen for seen in offset.runs_of(name).values() if seen.ranges)
-        since_hlc = max((seen.last_hlc for seen in runs), default=NO_STAMP) if before.hlc else NO_STAMP
         cause = "lost" if is_lost else "before_start"
-        return UnfilledGap(batch.hlc, cause, until_ns, (lacking,), awaited_ns, since_hlc)
+        if not (is_lost or frame.has_overtaken):
+            return UnfilledGap(batch.hlc, cause, until_ns, () if offset.since_ns else (frame.previous,))
+        # Results wait if the last missing event can still arrive: if it was stored after all that has
+        # expired, and after the reader's start.
+        gone_ns = max(offset.since_ns or 0, 0 if state is None else state.expired_ns)
+        stored_ns = max(before.stored_ns, 0 if position is None else until_ns - CLOCK_SKEW_NS)
+        is_awaited = frame.has_overtaken or (batch.seq and (not gone_ns or gone_ns < stored_ns))
+        awaited_ns = batch.first_stored_ns + REFILL_NS if is_awaited else 0
+        since_hlc = max(
+            (seen.last_hlc for seen in runs.values() if seen.ranges and before.hlc), default=NO_STAMP
+        )
+        return UnfilledGap(batch.hlc, cause, until_ns, (frame.previous,), awaited_ns, since_hlc)
 
-    def _has_other_run(self, batch: Batch) -> bool:
-        source = batch.source
-        return any(other != source for other in self._offset.runs_of(producer_key_of(source)))
-
-    def _had_disk(self, batch: Batch, before: ProducerState) -> bool:
+    def _had_outbox(self, frame: _Frame) -> bool:
         """Return whether a node that knows of no earlier events has lost an outbox, and what waited in it."""
+        batch = frame.batch
+        before = frame.before
         if (
             batch.producer != batch.sender
             or batch.hlc < before.hlc
             or batch.incarnation == before.incarnation
         ):
             return False
-        seen = self._offset.sources.get(
-            source_key(batch.route.addr.tag, run_key(batch.producer, before.incarnation))
-        )
+        source = source_key(batch.route.addr.tag, run_key(batch.producer, before.incarnation))
+        seen = self._offset.sources.get(source)
         return seen is not None and stamp_ms(before.hlc) - stamp_ms(seen.first_hlc) > SYNCED_MS
 
-    def skip(self, name: ProducerKey, cause: str) -> None:
-        """Record that events of a producer, named by route tag + producer, were passed and not returned."""
-        state = self._offset.producers.get(name) or ProducerState(producer_of(name))
-        self._offset.set_producer(name, replace(state, skipped=cause, is_counted=False).complete_until(0))
 
-    def with_replay(self, report: Batch, signer: str, producer_id: ProducerId | None) -> Batch:
-        """If a report says that its producer replays, apply that to those of earlier nodes with its name."""
-        name = producer_key(report.route.addr.tag, report.producer)
-        if (
-            not self.reads_progress
-            or name in self._successors
-            or (since_ns := replayed_since(report.meta)) is None
-        ):
-            return report
-        if len(self._successors) >= SUCCESSORS_MAX:
-            self._successors.clear()
-        self._successors.add(name)
-        reports = list(report.reports)
-        for other, state in self._offset.producers_of(route_of(name)).items():
-            if state.name == signer and state.writer not in (b"", report.sender):
-                producer = state.writer if producer_id is None else producer_id.producer(state.writer)
-                if other == producer_key(route_of(name), producer):
-                    self._offset.set_producer(other, replace(state, replayed_ns=since_ns))
-                    reports.append((producer, Report().replayed(since_ns).encode()))
-        return replace(report, reports=tuple(reports))
-
-    def retirement(self, batch: Batch, content: bytes) -> Batch:
-        """Return a report that ends the producers of the writers that the voters have named.
-
-        A producer of a consumer with failover ends with its last signer if it belongs to none of the tasks.
-
-        :raises FrameRejected: if the content is malformed
-        """
-        retirements = RETIREMENTS.decode_untrusted(content)
-        times_ns = retirements.times_ns
-        tasks = {group: set(producers) for group, producers in retirements.continued.items()}
-
-        def is_abandoned(producer: bytes, group: bytes, signer: bytes) -> bool:
-            return signer in times_ns and group in tasks and producer not in tasks[group]
-
-        tag = batch.route.addr.tag
-        own = self.predecessors
-        continued = own.tags if own and batch.stored_ns < own.replaced_ms * 10**6 + CONTINUE_NS else ()
-        reports: list[tuple[bytes, bytes]] = []
-        for name, state in self._offset.producers_of(tag).items():
-            if time_ns := times_ns.get(WHOLE_SITE) or times_ns.get(state.writer):
-                retired = replace(state, retired_ns=time_ns)
-                if state.writer in retirements.confirmed:
-                    retired = _confirmed(retired, producer_of(name))
-                elif WHOLE_SITE in times_ns and not state.retired_ns:
-                    # The link may have lacked later entries.
-                    retired = retired.complete_until(0)
-                if retired != state:
-                    self._offset.set_producer(name, retired)
-                # Its open windows would close before this node has read the rest of them again.
-                if producer_of(name) not in continued:
-                    reports.append((producer_of(name), _retired(retired, time_ns)))
-            elif is_abandoned(producer_of(name), *tags_of(state.member)):
-                # Another node could have continued it until now.
-                reports.append((producer_of(name), _retired(state, batch.stored_ns)))
-        if time_ns := self._route_retired_ns(tag, {producer for producer, _ in reports}, continued, times_ns):
-            reports.append((ANY_PRODUCER, Report().retired(time_ns).encode()))
-        return replace(batch, meta=b"", reports=tuple(reports))
-
-    def _route_retired_ns(
-        self, tag: bytes, retired: set[bytes], continued: Container[bytes], times_ns: dict[bytes, int]
-    ) -> int:
-        """Return when the last writer of a route with many producers was retired, or 0 if one is left.
-
-        The offset may have evicted some of those producers, and a stage may have merged their gaps.
-        """
-        if len(retired) <= ROUTE_WRITERS:
-            return 0
-        time_ns = max(times_ns.values())
-        states = {producer_of(name): state for name, state in self._offset.producers_of(tag).items()}
-        names = {states[producer].name for producer in retired}
-        for producer, state in states.items():
-            is_predecessor = (
-                state.name in names and 0 < state.stored_ns <= time_ns and producer not in continued
-            )
-            # Another node may continue the producer of a group.
-            if state.name and producer not in retired and not (is_predecessor and state.writer):
-                return 0
-        return time_ns
-
-    def with_own_retirements(self, report: Batch) -> Batch:
-        """End the nodes that this one replaces once a report of its clock shows that it has caught up."""
-        for tag in self.predecessors.tags if self.predecessors else ():
-            state = self._offset.producers.get(producer_key(report.route.addr.tag, tag), _UNKNOWN)
-            if state.retired_ns:
-                self._offset.set_producer(
-                    producer_key(report.route.addr.tag, tag), replace(state, retired_ns=0)
-                )
-                report = replace(report, reports=(*report.reports, (tag, _retired(state, state.retired_ns))))
-        return report
-
-    def expired_writers(self, route: Route[Any], state: RouteState, own_tag: bytes) -> Iterator[Batch]:
-        """Yield a report in place of the last entry of each writer whose entries have all expired unread.
-
-        Pass each to `add_expired` when it is returned.
-        """
-        offset = self._offset
-        passed = offset.passed.get(route.address)
-        has_missed = route.address in offset.unclaimed or (
-            passed is not None and passed.events < state.expired_events
-        )
-        for writer in state.expired_writers:
-            known = offset.producers.get(producer_key(route.addr.tag, writer.producer), _UNKNOWN)
-            time_ns = writer.last.time_ns
-            report = empty_report(route, writer.tag, writer.producer, writer.last.seq, time_ns)
-            if writer.tag == own_tag or known.stored_ns >= time_ns or offset.has_passed(report):
-                continue
-            if has_missed or not known.hlc:
-                report = replace(report, gaps=(Gap("lost" if has_missed else "before_start", None, time_ns),))
-            if writer.offline_max_ns is not None and not known.hlc:
-                report = replace(report, meta=Report().waits(writer.offline_max_ns).backlog(0).encode())
-            yield report
-
-    def add_expired(self, report: Batch) -> Batch:
-        """Record a report of `expired_writers`, and return it."""
-        name = producer_key(report.route.addr.tag, report.producer)
-        before = self._offset.producers.get(name, _UNKNOWN)
-        after = replace(before, writer=report.sender, stored_ns=report.stored_ns).complete_until(0)
-        self._offset.set_producer(name, after)
-        return replace(report, states=(before, after))
+def _is_awaited(gaps: _Gaps) -> bool:
+    return any(gap.awaited_until_ns for gap in gaps)
 
 
-def _signed_ns(batch: Batch) -> int:
-    return min(stamp_end_ns(batch.hlc), batch.stored_ns + CLOCK_SKEW_NS)
+def _position_after(frame: _Frame) -> tuple[tuple[bytes, int], int, bool]:
+    """Return the producer's last event, its events in all runs, and `ProducerState.may_repeat`."""
+    batch = frame.batch
+    position = frame.position
+    run, seq = last = frame.previous
+    events = 0 if position is None else position.earlier_events + seq
+    # A newer frame with fewer events before it comes from a disk that was restored.
+    may_repeat = frame.before.may_repeat or (events < frame.before.events and batch.hlc > frame.before.hlc)
+    if batch.count:
+        last = batch.incarnation, batch.last_seq
+        events += last[1] - (seq if run == batch.incarnation else 0)
+        may_repeat = may_repeat and position is not None and position.is_unchecked
+    return last, min(max(0, events), EVENTS_MAX), may_repeat
 
 
 def _repeats(batch: Batch) -> Iterator[Gap]:
     """Yield the gaps of a batch that may repeat events or follow lost ones, as after a restore."""
-    signed_ns = _signed_ns(batch)
-    yield Gap("repeat", None, signed_ns)
+    yield Gap("repeat", None, signed_ns(batch))
     with contextlib.suppress(DecodeError):
         *_, first_ns, last_ns = batch_times(batch.meta)
-        yield Gap("repeat", first_ns, min(last_ns, signed_ns + CLOCK_SKEW_NS))
-
-
-def _precedes(batch: Batch, state: ProducerState, *, is_repeated: bool) -> bool:
-    """Return whether the reader has followed the producer beyond the events of a batch."""
-    if not (batch.count and state.is_counted):
-        return False
-    if batch.incarnation == state.incarnation:
-        return batch.last_seq <= state.seq
-    return is_repeated and batch.hlc < state.hlc
-
-
-def _is_inside(batch: Batch, gap: UnfilledGap) -> bool:
-    """Return whether a batch has events that were published before the end of a gap."""
-    return batch.count > 0 and (
-        batch.hlc < gap.hlc
-        or any(run == batch.incarnation and batch.first_seq <= seq for run, seq in gap.ends)
-    )
-
-
-def _fill(
-    gaps: tuple[UnfilledGap, ...], index: int, batch: Batch, lacking: _Event | None
-) -> tuple[tuple[UnfilledGap, ...], tuple[Gap, ...]]:
-    """Add a batch to one of the gaps. Return those that can still be filled, and the one that it fills."""
-    gap = gaps[index]
-    numbers = range(batch.first_seq, batch.last_seq + 1)
-    ends = [(run, seq) for run, seq in gap.ends if run != batch.incarnation or seq not in numbers]
-    if lacking is not None and not any(lacking in other.ends for other in gaps):
-        ends.append(lacking)
-    kept = (replace(gap, ends=tuple(ends)),) if 0 < len(ends) <= ENDS_MAX else ()
-    if not ends and gap.awaited_until_ns:
-        # The wait ends with the next frame, because these events would otherwise be late.
-        kept = (replace(gap, hlc=NO_STAMP, ends=(), awaited_until_ns=1),)
-    return (*gaps[:index], *kept, *gaps[index + 1 :]), () if ends else (_gap(gap, is_filled=True),)
+        yield Gap("repeat", first_ns, min(last_ns, signed_ns(batch) + CLOCK_SKEW_NS))

@@ -18,7 +18,7 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.producer_state import ProducerState
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
-from meshfold_mesh.durable.reading.gap_detector import empty_report
+from meshfold_mesh.durable.reading.absent_writers import empty_report
 from meshfold_mesh.protocol.route_statements import ROUTE_STATEMENT, LastEvents
 from meshfold_native import Gap, Report
 from meshfold_security.stamps import stamp_ns
@@ -51,7 +51,7 @@ def report_of_statement(offset: ReaderOffset, batch: Batch) -> Batch | None:
     )
     offset.set_producer(producer_key(tag, _PRODUCER), after)
     report = empty_report(batch.route, _PRODUCER, _PRODUCER, batch.seq, batch.stored_ns)
-    report = replace(report, home_ns=batch.home_ns, reports=reports, states=(before, after))
+    report = replace(report, home_ns=batch.home_ns).with_findings(reports=reports, states=(before, after))
     return report if reports else None
 
 

@@ -20,6 +20,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.producer_keys import SeedKey, route_of
 from meshfold_mesh.delivery.batch import NO_SEED, Batch
+from meshfold_mesh.delivery.reader_findings import NO_FINDINGS, ReaderFindings
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold_mesh.durable.latest_order import EventRank, capped_hlc, fencing_token
 from meshfold_mesh.durable.offset import ReaderOffset
@@ -36,6 +37,7 @@ _PAYLOADS: Final = Codec("log.snapshot_payloads", list[bytes])
 PART_BYTES: Final = 384 * 1024
 ROW_BYTES: Final = 68
 
+_LATE: Final = ReaderFindings(late=True)
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
 
@@ -126,7 +128,7 @@ class LatestValue(NamedTuple):
     def replaces(self, known: LatestValue) -> bool:
         """Return whether it wins against a value that was read earlier."""
         # A snapshot could state any number for the event of another writer.
-        is_unproven = known.frame.is_snapshot and not self.frame.batch.late
+        is_unproven = known.frame.is_snapshot and not self.frame.batch.findings.late
         return self.rank.replaces(known.rank._replace(seq=0) if is_unproven else known.rank)
 
     def batch(self) -> Batch:
@@ -134,7 +136,11 @@ class LatestValue(NamedTuple):
         _, seq, meta, payload, _, _ = self.event
         head = self.frame.batch
         return replace(
-            head, first_seq=seq, meta=meta, payload=None if head.payload is None else payload, late=False
+            head,
+            first_seq=seq,
+            meta=meta,
+            payload=None if head.payload is None else payload,
+            findings=NO_FINDINGS,
         )
 
 
@@ -220,7 +226,7 @@ class LatestTable:
             changes = self._compare(values)
             return values if changes is None else changes
         task_token = batch.token - token
-        is_newest = frame.batch.hlc > self._hlc and task_token >= self._task_token and not batch.late
+        is_newest = frame.batch.hlc > self._hlc and task_token >= self._task_token and not batch.findings.late
         if is_newest and set(map(itemgetter(4), events)) == {None}:
             # The usual case needs no loop in Python.
             self._keys.update(zip(map(itemgetter(0), events), zip(repeat(frame), events), strict=True))
@@ -326,7 +332,7 @@ def _head(batch: Batch) -> Batch:
         meta=b"",
         payload=None if batch.payload is None else b"",
         token=batch.token,
-        late=batch.late,
+        findings=_LATE if batch.findings.late else NO_FINDINGS,
         hlc=capped_hlc(batch.hlc, batch.first_stored_ns),
         description=batch.description,
         stored_ns=batch.stored_ns,
@@ -347,7 +353,7 @@ def _value_of(batch: Batch, part: SnapshotPart, row: _Row, payload: bytes | None
         schema_id=row.schema_id,
         seed=row.seed,
         token=0,
-        late=False,
+        findings=NO_FINDINGS,
         hlc=capped_hlc(row.hlc, batch.first_stored_ns),
         description=part.schemas.get(row.schema_id, b""),
     )

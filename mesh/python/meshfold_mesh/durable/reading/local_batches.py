@@ -95,8 +95,6 @@ class LocalBatches:
         self._opener = opener
         self._broker = broker
         self._offset = broker.deduplicator.offset
-        broker.deduplicator.own_tag = opener.tag
-        broker.deduplicator.gaps.predecessors = opener.predecessors
         self._given = routes
         self._local = [route for route in routes if route.local]
         self._routes = RouteFinder(routes)
@@ -362,7 +360,7 @@ class LocalBatches:
             self._offset.first_keys.setdefault(route.address, header.key_epochs)
         frame = _frame(reader, row, frames[-1])
         batch = self._add([frame], opened, description)
-        if batch is not None and len(frames) == 1 and not batch.late and header.key_epochs != _DRAFT:
+        if batch is not None and len(frames) == 1 and not batch.findings.late and header.key_epochs != _DRAFT:
             self._ahead.record(frame, action, opened, batch)
         return True, batch
 
@@ -383,7 +381,7 @@ class LocalBatches:
             if not deduplicator.has_report_from_broker(name, opened.header.hlc):
                 return False, None
         report = deduplicator.add(_frame(reader, row, b"").entry, route, opened, b"")
-        return True, self._broker.missing.count_own(report) if report and report.missed else report
+        return True, self._broker.missing.count_own(report) if report and report.findings.missed else report
 
     def _lacks_earlier_events(self, route: Route[Any], opened: Opened) -> bool:
         """Other nodes may have written a part of the numbers of a producer id."""

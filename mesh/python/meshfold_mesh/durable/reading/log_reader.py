@@ -53,6 +53,8 @@ class MergedBatches:
 
     It has the interface of `BrokerBatches`.
 
+    :param create_broker: returns the reader of the broker. Before each new JetStream consumer, that asks the
+        given function whether the broker may be bypassed
     :param check_s: returns the seconds between two queries whether the broker can be bypassed
     """
 
@@ -62,7 +64,7 @@ class MergedBatches:
         scope: Scope,
         outboxes: LocalOutboxes,
         opener: StoredFrameOpener,
-        broker: BrokerBatches,
+        create_broker: Callable[[Callable[[], bool]], BrokerBatches],
         routes: Sequence[Route[Any]],
         hears_voters: Callable[[], bool],
         now_ms: Callable[[], int],
@@ -72,12 +74,12 @@ class MergedBatches:
         #: The scope of the task that waits for the broker. It exists from the first `poll`.
         self._scope: Scope | None = None
         self._tag = opener.tag
-        self._broker = broker
+        self.broker = create_broker(self._begin_check)
         self._hears_voters = hears_voters
         self._now_ms = now_ms
         self._now = asyncio.get_running_loop().time
         self._woken = asyncio.Event()
-        self._own = LocalBatches(outboxes, opener, broker, routes, self._woken)
+        self._own = LocalBatches(outboxes, opener, self.broker, routes, self._woken)
         #: set while the task waits for the broker, and alone may use its reader
         self._waiting = asyncio.Event()
         #: whether a wait has ended since the broker's last turn, and its error
@@ -102,7 +104,6 @@ class MergedBatches:
         self._must_catch_up = False
         #: whether the next response of the voters is that of a routine check
         self._is_checking = False
-        broker.entries.has_own_entries = self._begin_check
 
     @property
     def local_states(self) -> dict[str, RouteState]:
@@ -122,23 +123,23 @@ class MergedBatches:
 
     def _follow_bypass(self) -> None:
         """Begin, confirm or end a bypass."""
-        entries = self._broker.entries
+        entries = self.broker.entries
         following = entries.following
         is_due = self._now() >= self._checked_at + self._check_s()
         if not entries.is_bypassed:
             self._must_catch_up &= not (entries.is_open and entries.is_idle and following is not self._passed)
-            if is_due and entries.is_open and entries.is_idle and self._broker.caught_up and self._can_bypass:
+            if is_due and entries.is_open and entries.is_idle and self.broker.caught_up and self._can_bypass:
                 self._checked_at = self._now()
                 entries.renew(must_end=False)
             return
-        if following is not self._passed and self._own.is_done and not self._broker.has_new_consumer():
+        if following is not self._passed and self._own.is_done and not self.broker.has_new_consumer():
             self._passed = following
             if not self._is_checking:
                 self._checked_at = self._now() - self._check_s() + RESENT_S
             self._is_checking = False
-            self._must_catch_up = not self._broker.missing.pass_own(following.routes)
+            self._must_catch_up = not self.broker.missing.pass_own(following.routes)
             newest = max((state.newest for state in following.routes.values()), key=_age, default=None)
-            offset = self._broker.deduplicator.offset
+            offset = self.broker.deduplicator.offset
             if not self._must_catch_up and newest and _age(newest) > _age(offset.stream_offset):
                 offset.stream_offset = newest
                 entries.skip_to(newest)
@@ -156,16 +157,16 @@ class MergedBatches:
 
     @property
     def _is_disconnected(self) -> bool:
-        entries = self._broker.entries
+        entries = self.broker.entries
         return self._now() - entries.heard_at > UNHEARD_S or not (entries.is_open or self._hears_voters())
 
     @property
     def caught_up(self) -> bool:
         """See `LogReader.caught_up`."""
         own = self._own
-        if self._broker.entries.is_bypassed:
+        if self.broker.entries.is_bypassed:
             return own.is_done and not self._must_catch_up
-        if self._broker.caught_up:
+        if self.broker.caught_up:
             return own.is_idle
         return (
             self._is_disconnected and own.is_done and own.is_only_writer(or_may_be=not self._hears_voters())
@@ -176,12 +177,12 @@ class MergedBatches:
         """See `LogReader.read_until_s`."""
         own = self._own
         if (
-            (self._is_disconnected or self._broker.entries.is_bypassed)
+            (self._is_disconnected or self.broker.entries.is_bypassed)
             and own.is_done
             and own.is_only_writer()
         ):
             self._read_until_s = self._now()
-        elif own.is_idle and (until_s := self._broker.read_until_s) is not None:
+        elif own.is_idle and (until_s := self.broker.read_until_s) is not None:
             self._read_until_s = max(until_s, self._read_until_s or until_s)
         return self._read_until_s
 
@@ -190,7 +191,7 @@ class MergedBatches:
         own = self._own
         # What the broker has then are copies.
         is_local = own.is_only_writer() and (own.is_done or not own.is_idle)
-        lag = Lag() if is_local else self._broker.lag()
+        lag = Lag() if is_local else self.broker.lag()
         if (oldest_ms := own.oldest_ms()) is None:
             return lag
         return lag._replace(lag_s=max(lag.lag_s, round((self._now_ms() - oldest_ms) / 1e3, 1)))
@@ -199,7 +200,7 @@ class MergedBatches:
         while True:
             await self._waiting.wait()
             try:
-                await self._broker.entries.wait()
+                await self.broker.entries.wait()
             except MeshfoldError as error:
                 self._error = error
             self._has_waited = True
@@ -238,12 +239,12 @@ class MergedBatches:
         """See `LogReader.take`. With outboxes, only `poll` knows whose turn it is."""
         if self._may_write or self._own.has_outboxes or self._waiting.is_set() or self._has_waited:
             return None
-        return self._broker.take(join=join)
+        return self.broker.take(join=join)
 
     def _backlog_s(self, written_ms: int) -> float:
         """Return how long a row still waits for older events of other nodes."""
         until_s, backlog_ms = self._backlog
-        if written_ms <= backlog_ms or self._broker.caught_up or self._is_disconnected:
+        if written_ms <= backlog_ms or self.broker.caught_up or self._is_disconnected:
             return 0.0
         return until_s - self._now()
 
@@ -254,13 +255,13 @@ class MergedBatches:
         if self._may_write and self._outboxes.is_loading and not self._is_disconnected:
             # The outboxes may make the broker unnecessary.
             return False
-        if self._has_waited or self._broker.is_ready:
+        if self._has_waited or self.broker.is_ready:
             return True
         self._waiting.set()
         return False
 
     async def _poll_broker(self, *, join: bool) -> Batch | None:
-        broker = self._broker
+        broker = self.broker
         self._has_waited = False
         if (error := self._error) is not None:
             self._error = None
@@ -289,7 +290,7 @@ class MergedBatches:
             if self._scope is not None:
                 await self._scope.close()
         finally:
-            await self._broker.close()
+            await self.broker.close()
 
 
 @final

@@ -28,7 +28,8 @@ from meshfold_mesh.durable.client.route_states import RouteStates
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
-from meshfold_mesh.durable.reading.gap_detector import GAPS_MAX, empty_report
+from meshfold_mesh.durable.reading.absent_writers import empty_report
+from meshfold_mesh.durable.reading.gap_detector import GAPS_MAX
 from meshfold_mesh.protocol.store import FollowResponse, LostRange, RouteStateResponse
 from meshfold_native import Gap, Report
 from meshfold_security.stamps import first_stamp, stamp_ns
@@ -242,6 +243,6 @@ class LostEntries:
         timed = Report().gap(Gap("lost", None, gap.until_ns, id=gap.until_ns, is_filled=is_filled)).encode()
         reports = tuple((producer, timed) for producer in producers)
         report = empty_report(route, _PRODUCER, _PRODUCER, max(1, read.seq), stored_ns)
-        return replace(
-            report, reports=((writer, Report().gap(stamped).encode()), *reports), states=(before, after)
+        return report.with_findings(
+            reports=((writer, Report().gap(stamped).encode()), *reports), states=(before, after)
         )

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.reading.absent_writers import empty_report
 from meshfold_mesh.durable.reading.frames import StoredFrame
-from meshfold_mesh.durable.reading.gap_detector import empty_report
 from meshfold_mesh.durable.reading.home_position import HomeEntry
 from meshfold_native import Gap, Report
 
@@ -33,4 +33,6 @@ def report_of_loss(offset: ReaderOffset, frame: StoredFrame, last: HomeEntry, wr
         return None
     gap = Gap("lost", None, until_ns, scope="all", id=int.from_bytes(writer[:7]) + 1)
     report = empty_report(frame.route, MIRROR_LOSSES, MIRROR_LOSSES, entry.seq, entry.time_ns)
-    return replace(report, home_ns=until_ns, reports=((MIRROR_LOSSES, Report().gap(gap).encode()),))
+    return replace(report, home_ns=until_ns).with_findings(
+        reports=((MIRROR_LOSSES, Report().gap(gap).encode()),)
+    )

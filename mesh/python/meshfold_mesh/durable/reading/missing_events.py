@@ -224,8 +224,8 @@ class MissingEvents:
         offset = self._offset
         address = batch.route.address
         missed = offset.missed
-        if batch.missed:
-            batch = replace(self.explain(batch), loss_reason="expired")
+        if batch.findings.missed:
+            batch = self.explain(batch).with_findings(loss_reason="expired")
         events = batch.count - batch.seen + offset.missed - missed
         offset.ahead[address] = offset.ahead.get(address, 0) + events
         return batch
@@ -316,7 +316,12 @@ class MissingEvents:
         """Return a batch with the number of its events that were counted as expired. Each counts once."""
         address = batch.route.address
         passed = self._offset.passed.get(address)
-        if passed is None or address not in self._offset.unclaimed or batch.late or batch.recovered:
+        if (
+            passed is None
+            or address not in self._offset.unclaimed
+            or batch.findings.late
+            or batch.findings.recovered
+        ):
             return batch
         state = self._states.get(address)
         run = state.expired_run if state is not None and state.expired_seq < batch.seq else None
@@ -330,28 +335,29 @@ class MissingEvents:
             return batch
         events = self._claim(address, last - after)
         self._offset.passed[address] = replace(passed, recovered=(run.hlc, last))
-        return replace(batch, resent=events)
+        return batch.with_findings(resent=events)
 
     def explain(self, batch: Batch) -> Batch:
         """Count the events that are missing before a batch or a report. Return it with the reason."""
-        if not batch.missed:
+        if not batch.findings.missed:
             return batch
         address = batch.route.address
         offset = self._offset
         state = self._states.get(address)
         has_expired = state is not None and _follows_expiry(batch, state)
-        claimed = self._claim(address, batch.missed) if has_expired or state is None else 0
-        offset.missed += batch.missed - claimed
+        claimed = self._claim(address, batch.findings.missed) if has_expired or state is None else 0
+        offset.missed += batch.findings.missed - claimed
         if has_expired and address in self._overtaken and (passed := offset.passed.get(address)) is not None:
-            offset.passed[address] = replace(passed, events=passed.events + batch.missed - claimed)
-        return replace(batch, loss_reason="expired") if has_expired or claimed else batch
+            offset.passed[address] = replace(passed, events=passed.events + batch.findings.missed - claimed)
+        return batch.with_findings(loss_reason="expired") if has_expired or claimed else batch
 
 
 def _follows_expiry(batch: Batch, state: RouteState) -> bool:
     """Return whether events have expired that were stored after the previous frame of a batch's producer."""
-    if batch.route.local or 0 < batch.previous_seq < state.expired_seq:
+    if batch.route.local or 0 < batch.findings.previous_seq < state.expired_seq:
         return True
-    if batch.states is None or not (before := batch.states[0]).hlc:
+    states = batch.findings.states
+    if states is None or not (before := states[0]).hlc:
         return False
     # The report of an expired writer advances only `stored_ns`.
     return min(before.stored_ns, stamp_ns(before.hlc)) <= state.expired_ns

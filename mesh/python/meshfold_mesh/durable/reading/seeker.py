@@ -60,12 +60,8 @@ class Seeker:
             first = batch.last_seq if since == "last" else since
             if self.start is not None:
                 self._skip(self.start[0], self.start[0].count)
-            self.start = (
-                replace(
-                    batch, seen=max(batch.seen, first - batch.first_seq), missed=0, recovered=0, resent=0
-                ),
-                stream_offset,
-            )
+            batch = batch.with_findings(missed=0, recovered=0, resent=0)
+            self.start = replace(batch, seen=max(batch.seen, first - batch.first_seq)), stream_offset
             return since != "last" and self._finish(log_reader)
         self._skip(batch, batch.count)
         return False
@@ -86,7 +82,7 @@ class Seeker:
                 time_ns := self._skipped_ns.pop(producer_key(batch.route.addr.tag, batch.producer), None)
             ) is not None:
                 self.start = (
-                    replace(batch, gaps=(*batch.gaps, Gap("before_start", None, time_ns))),
+                    batch.with_findings(gaps=(*batch.findings.gaps, Gap("before_start", None, time_ns))),
                     stream_offset,
                 )
         for name in self._skipped_ns:

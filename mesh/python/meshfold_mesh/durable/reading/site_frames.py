@@ -95,16 +95,16 @@ class SiteFrames:
 
     def with_offline_max(self, batch: Batch) -> Batch:
         """Add how long results wait for its site to the first batch of a producer in each hour."""
-        if batch.states is None:
+        if batch.findings.states is None:
             return batch
-        before, after = batch.states
+        before, after = batch.findings.states
         offline_max_ns = self._offline_max_ns[batch.route.addr.variant]
         # A graph would give up a producer that returns after a longer time, before it has heard of it.
         is_returning = before.hlc and stamp_ns(after.hlc) - stamp_ns(before.hlc) > offline_max_ns
         if before.stored_ns // HOUR_NS == after.stored_ns // HOUR_NS or is_returning:
             return batch
         content = Report().waits(offline_max_ns).encode()
-        return msgspec.structs.replace(batch, reports=((batch.producer, content),))
+        return batch.with_findings(reports=((batch.producer, content),))
 
     @staticmethod
     def check_token(whole: Opened, crossing: Crossing) -> None:
@@ -127,7 +127,7 @@ class SiteFrames:
         if batch.schema_id == SNAPSHOT_SCHEMA:
             batch = msgspec.structs.replace(batch, meta=_checked_snapshot(batch, self.groups(crossing)))
         if crossing.after_gap and not batch.is_progress:
-            batch = msgspec.structs.replace(batch, loss_reason="site_expired")
+            batch = batch.with_findings(loss_reason="site_expired")
         return batch
 
 

@@ -183,7 +183,7 @@ class StoredTimes:
     def add(self, batch: Batch, *, is_own: bool) -> None:
         """Add the next batch."""
         producers = self.producers[batch.route]
-        if batch.late or (batch.gaps and batch.producer in producers):
+        if batch.findings.late or (batch.findings.gaps and batch.producer in producers):
             self.reordered.add(batch.route)
         if batch.is_progress:
             self._gaps.add_retirement_gaps(batch)

@@ -101,13 +101,13 @@ class Accounts:
 
         The batch that has shown them as missing can be of a later incarnation.
         """
-        left = batch.recovered
+        left = batch.findings.recovered
         if left:
             left += self.of(batch).drop("link_loss", -left)
             for (producer, _), account in self._accounts.items():
                 if producer == batch.producer:
                     left += account.drop("link_loss", -left)
-        return batch.recovered - left
+        return batch.findings.recovered - left
 
     def withdraw_pending(self) -> None:
         """Take back the offer of all pending events, because the reader continues elsewhere."""

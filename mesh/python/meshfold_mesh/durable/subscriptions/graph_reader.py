@@ -105,9 +105,9 @@ class GraphReader(DurableReader):
 
     async def _take(self, batch: Batch) -> None:
         """Deliver the new events of a batch, or count them as dropped. It raises the errors of `_deliver`."""
-        if batch.missed:
-            self._drop(batch, batch.loss_reason, batch.missed)
-        if batch.has_reader_reports and self._reads_progress:
+        if batch.findings.missed:
+            self._drop(batch, batch.findings.loss_reason, batch.findings.missed)
+        if batch.findings.has_reports and self._reads_progress:
             await self._push_reports(
                 batch, [RouteReport(batch.route, *report) for report in batch.reader_reports()]
             )
@@ -269,7 +269,9 @@ class ReplayReader(StreamReader):
     async def _take(self, batch: Batch) -> None:
         self._is_taking = True
         try:
-            if self._unread is None and (self._last is None or batch.is_refilled or batch.is_missing):
+            if self._unread is None and (
+                self._last is None or batch.is_refilled or batch.findings.is_missing
+            ):
                 await self._read_times(batch)
             self._last = batch
             await self._order.wait(self._has_more, batch.stored_ns)

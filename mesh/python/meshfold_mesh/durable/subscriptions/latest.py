@@ -31,11 +31,13 @@ class LatestReader(DurableReader):
 
     @cached_property
     def _follower(self) -> LatestFollower:
-        follower = LatestFollower(Scanner(self._log, self._refusals, self.route, None), Selection())
-        follower.on_reader = self._on_reader
-        follower.on_missed = lambda batch: self._drop(batch, "coalesced", batch.missed)
-        follower.may_use_index = lambda: not self._has_own_events()
-        return follower
+        return LatestFollower(
+            Scanner(self._log, self._refusals, self.route, None),
+            Selection(),
+            on_reader=self._on_reader,
+            on_missed=lambda batch: self._drop(batch, "coalesced", batch.findings.missed),
+            may_use_index=lambda: not self._has_own_events(),
+        )
 
     def _has_own_events(self) -> bool:
         """Return whether `_unread_keys` needs to know which events of this node are stored."""

@@ -55,9 +55,20 @@ class LatestFollower:
 
     :param scanner: has the route, which may have placeholders, and the timeout of a load
     :param selection: the values of other devices and keys may then be outdated
+    :param on_reader: called with each new log reader
+    :param on_missed: called with each batch before which events are missing
+    :param may_use_index: returns whether the log reader's offset may lack the events that the index rules out
     """
 
-    def __init__(self, scanner: Scanner, selection: Selection) -> None:
+    def __init__(
+        self,
+        scanner: Scanner,
+        selection: Selection,
+        *,
+        on_reader: Callable[[LogReader], object] = lambda _: None,
+        on_missed: Callable[[Batch], object] = lambda _: None,
+        may_use_index: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._scanner = scanner
         self._selection = selection
         self._log = scanner.log
@@ -69,11 +80,9 @@ class LatestFollower:
         #: the events that the last load has read from the broker
         self._loaded = ReaderOffset()
         self._log_reader: LogReader | None = None
-        #: called with each new log reader, and with each batch before which events are missing
-        self.on_reader: Callable[[LogReader], object] = lambda _: None
-        self.on_missed: Callable[[Batch], object] = lambda _: None
-        #: returns whether the offset of the log reader may lack the events that the index rules out
-        self.may_use_index: Callable[[], bool] = lambda: True
+        self._on_reader = on_reader
+        self._on_missed = on_missed
+        self._may_use_index = may_use_index
 
     async def updates(self) -> AsyncGenerator[LatestUpdate]:
         """Yield the stored values, and then their changes. It raises the errors of `Node.latest`."""
@@ -115,7 +124,7 @@ class LatestFollower:
         await self._close_reader()
         self._log_reader = log_reader
         log_reader.include_snapshots()
-        self.on_reader(log_reader)
+        self._on_reader(log_reader)
         return log_reader
 
     async def _close_reader(self) -> None:
@@ -141,7 +150,7 @@ class LatestFollower:
         ]
         is_indexed = (
             route.addr.site is None
-            and self.may_use_index()
+            and self._may_use_index()
             and not any(has_snapshots(state.delivery) or state.token for state in states)
             and sum(state.size_bytes for state in states) >= BLOCK_BYTES_MIN
         )
@@ -200,8 +209,8 @@ class LatestFollower:
 
     async def _can_follow(self, log_reader: LogReader, batch: Batch) -> bool:
         """Check a new batch. Return False if the values have to be loaded again."""
-        if batch.late or batch.missed:
-            self.on_missed(batch)
+        if batch.findings.late or batch.findings.missed:
+            self._on_missed(batch)
             return False
         table = self.tables[batch.route.address]
         if fencing_token(batch) > table.token:

@@ -1,6 +1,6 @@
 """Tells an operator on which routes a retirement leaves a gap.
 
-It decides nothing: each reader applies the same rule to the frames that it has read, in `GapDetector`.
+It decides nothing: each reader applies the same rule to the frames that it has read, in `AbsentWriters`.
 """
 
 from __future__ import annotations
