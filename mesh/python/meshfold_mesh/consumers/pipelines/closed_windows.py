@@ -20,6 +20,7 @@ from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.stored_events import digest_of
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import batch_events, runs_since
 
@@ -74,7 +75,6 @@ class ClosedWindows:
 
     async def load(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> None:
         """Read what a producer has published on an output. It raises the errors of `Node.history`."""
-        scanner.reads_payloads = False
         await scanner.run(partial(self._scan, scanner, producer, unsent))
 
     async def _scan(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> None:
@@ -85,7 +85,8 @@ class ClosedWindows:
         intake = Intake(scanner.route, scanner.refusals)
         times_ns: dict[bytes, int] = {}
         open_ns = ALL_TIMES
-        async with scanner.read(index, index.plan(index.blocks), ReaderOffset()) as batches:
+        settings = ReaderSettings(payloads=False)
+        async with scanner.read(index, index.plan(index.blocks), ReaderOffset(), settings) as batches:
             async for batch in batches:
                 until_ns = scanner.log.supersessions.superseded_ns(batch)
                 with scanner.rejecting_malformed(batch):

@@ -100,10 +100,12 @@ class LocalScanner(Scanner):
             return None
         return _LocalRouteIndex(self.log, self._client, self.route, located.state, located.outboxes)
 
-    async def _read(self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
+    async def _read(
+        self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset, settings: ReaderSettings
+    ) -> AsyncGenerator[Batch]:
         assert isinstance(index, _LocalRouteIndex)
         tag = self.route.addr.tag
-        deduplicator = Deduplicator(offset, self.refusals.reject, ReaderSettings())
+        deduplicator = Deduplicator(offset, self.refusals.reject, settings)
         for first, last in plan.ranges:
             for base, outbox in index.outboxes.items():
                 after = max(0, first - base - 1)
@@ -114,7 +116,8 @@ class LocalScanner(Scanner):
                     self.on_progress()
                     for _ in range(page.damaged):
                         self.refusals.reject("batch", self.route.text)
-                        self.on_rejected(self.route, base + after, None)
+                        if settings.on_rejected is not None:
+                            settings.on_rejected(self.route, base + after, None)
                     for row in page.batches:
                         entry = StreamMessage(base + row.number, row.at_ms * 10**6, "", b"", {}, 0)
                         opened = Opened(

@@ -13,6 +13,7 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.index import Block
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.protocol.lineage import Missing
 from meshfold_security import Header
 
@@ -48,7 +49,6 @@ class EventLookup:
         self._first_seq: dict[RunKey, int] = {}
         self._lacks_key = False
         self._has_expired = False
-        scanner.on_unreadable = self._record_unreadable
 
     async def run(self, take: Callable[[StoredEvent], object]) -> dict[str, Missing]:
         """Pass each event that is found to a function, and return why the others are missing.
@@ -78,8 +78,9 @@ class EventLookup:
         self._has_expired = state.has_expired_events
         await index.load(scanner.on_progress)
         blocks = [block for block in index.blocks if self._has_wanted(block)]
+        settings = ReaderSettings(on_unreadable=self._record_unreadable)
         for plan in (index.plan(blocks, unindexed=False), index.plan([])):
-            async with scanner.read(index, plan, ReaderOffset()) as batches:
+            async with scanner.read(index, plan, ReaderOffset(), settings) as batches:
                 async for batch in batches:
                     self._add(batch, take)
                     if not any(self._wanted.values()):

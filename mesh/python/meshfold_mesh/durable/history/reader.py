@@ -20,6 +20,7 @@ from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.ranges import END
 from meshfold_mesh.durable.reading.broker_batches import ASK_S
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_native import filter_batch
 
 __all__ = ("HistoryReader", "TakeEvents")
@@ -101,14 +102,18 @@ class HistoryReader:
         """Return whether the end was reached."""
         cursor = self._cursor
         offset = cursor.seen.offset()
-        self._scanner.on_unreadable = cursor.seen.record_unreadable
-        self._scanner.on_rejected = self._rejected.record
-        self._scanner.on_gaps = self._record_gaps
+        settings = ReaderSettings(
+            gaps=True, on_unreadable=cursor.seen.record_unreadable, on_rejected=self._rejected.record
+        )
         is_whole = True
-        async with self._scanner.read(index, plan, offset) as batches:
+        async with self._scanner.read(index, plan, offset, settings) as batches:
             async for batch in batches:
+                if batch.is_progress:
+                    with self._scanner.rejecting_malformed(batch, settings):
+                        self._record_gaps(batch)
+                    continue
                 events: list[Event[Any]] = []
-                with self._scanner.rejecting_malformed(batch):
+                with self._scanner.rejecting_malformed(batch, settings):
                     events, is_whole = self._select(batch)
                 cursor.has_events |= bool(events)
                 await take(events, cursor.progress)
@@ -128,9 +133,6 @@ class HistoryReader:
     async def _read_provisional(self, index: RouteIndex, take: TakeEvents) -> bool:
         """Return whether all provisional results fit into the page."""
         span = self._cursor.provisional
-        self._scanner.on_unreadable = lambda *_: None
-        self._scanner.on_rejected = lambda *_: None
-        self._scanner.on_gaps = None
         events = await provisional_results(self._scanner, index, self._selection, span)
         count = 0
         while count < len(events) and self._has_room:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
 
 from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch, StoreDamaged, TransportTimeout
 from meshfold_core.model.address import Address
@@ -31,6 +33,7 @@ from meshfold_security import Header
 __all__ = ("Scanner",)
 
 T = TypeVar("T")
+_DEFAULTS: Final = ReaderSettings()
 
 
 class Scanner:
@@ -48,18 +51,10 @@ class Scanner:
         self._intake = Intake(route, refusals)
         self._timeout_s = timeout_s
         self._timeout = asyncio.Timeout(None)
-        #: if not, it needs only the keys for metadata
-        self.reads_payloads = True
         #: why events could not be used
         self.refusal: MeshfoldError | None = None
         #: the time of storing from which this node may read the route
         self.since_ns = 0
-        #: called for each frame whose key this node does not get
-        self.on_unreadable: Callable[[Route[Any], Header], object] = lambda *_: None
-        #: called for each frame that is rejected, with the number of its entry and its unverified header
-        self.on_rejected: Callable[[Route[Any], int, Header | None], object] = lambda *_: None
-        #: if set, it is called for each progress report with gaps
-        self.on_gaps: Callable[[Batch], object] | None = None
 
     async def run(self, query: Callable[[], Awaitable[T]]) -> T:
         """Run a query, which may call the other methods. It is run again if the broker loses data meanwhile.
@@ -111,32 +106,35 @@ class Scanner:
         return [block for block in blocks if selection.may_match(block.summary)]
 
     def read(
-        self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset
+        self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset, settings: ReaderSettings = _DEFAULTS
     ) -> contextlib.aclosing[AsyncGenerator[Batch]]:
-        """Return the batches of a plan that `offset` does not have. It advances as they are read."""
-        return contextlib.aclosing(self._read(index, plan, offset))
+        """Return the batches of a plan that `offset` does not have. It advances as they are read.
 
-    async def _read(self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
+        With `settings.gaps`, they include the progress reports that have gaps.
+        """
+        return contextlib.aclosing(self._read(index, plan, offset, settings))
+
+    async def _read(
+        self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset, settings: ReaderSettings
+    ) -> AsyncGenerator[Batch]:
+        def on_unreadable(route: Route[Any], header: Header) -> None:
+            self.refusal = self.log.opener.earlier_keys.refusal(route, header)
+            if settings.on_unreadable is not None:
+                settings.on_unreadable(route, header)
+
         def accepts(entry: StreamMessage) -> bool:
             self.on_progress()
             return not plan.skipped or plan.accepts(entry)
 
         entries = self.log.ranges(index.route, plan.ranges, index.generation, accepts=accepts)
-        settings = ReaderSettings(
-            payloads=self.reads_payloads,
-            gaps=self.on_gaps is not None,
-            on_unreadable=self._record_unreadable,
-            on_rejected=self.on_rejected,
+        batches = self.log.batches(
+            entries, [index.route], offset, replace(settings, on_unreadable=on_unreadable)
         )
-        batches = self.log.batches(entries, [index.route], offset, settings)
         try:
             while not batches.caught_up:
                 batch = await batches.poll(join=False)
                 self.since_ns = entries.following.since_ns
-                if batch is not None and batch.is_progress and self.on_gaps is not None:
-                    with self.rejecting_malformed(batch):
-                        self.on_gaps(batch)
-                elif batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
+                if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
                     yield batch
         finally:
             await batches.close()
@@ -150,18 +148,15 @@ class Scanner:
         self.on_progress()
         return (value.batch() for value in tables[route.address])
 
-    def _record_unreadable(self, route: Route[Any], header: Header) -> None:
-        self.refusal = self.log.opener.earlier_keys.refusal(route, header)
-        self.on_unreadable(route, header)
-
     @contextlib.contextmanager
-    def rejecting_malformed(self, batch: Batch) -> Generator[None]:
-        """Count a `DecodeError` as a rejection."""
+    def rejecting_malformed(self, batch: Batch, settings: ReaderSettings = _DEFAULTS) -> Generator[None]:
+        """Count a `DecodeError` as a rejection, and pass it to `settings.on_rejected`."""
         try:
             yield
         except DecodeError:
             self.refusals.reject("batch", batch.route.text)
-            self.on_rejected(batch.route, batch.seq, None)
+            if settings.on_rejected is not None:
+                settings.on_rejected(batch.route, batch.seq, None)
 
     def decode(
         self, batch: Batch, indices: Sequence[int], *, superseded: bool = False

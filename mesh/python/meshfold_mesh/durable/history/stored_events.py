@@ -15,6 +15,7 @@ from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable.entry import OFFSET_BYTES
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_security import Header
 from meshfold_security.stamps import stamp_ns
 
@@ -70,8 +71,6 @@ class StoredEvents:
 
     async def load(self, scanner: Scanner) -> None:
         """Read the route. It raises the errors of `Node.history`."""
-        scanner.reads_payloads = False
-        scanner.on_unreadable = self._add_unreadable
         await scanner.run(partial(self._scan, scanner))
 
     async def _scan(self, scanner: Scanner) -> None:
@@ -90,7 +89,8 @@ class StoredEvents:
             if (own := self._producers.get(block.writer)) and stamp_ns(block.summary.max_hlc) >= own[1].start
         ]
         intake = Intake(scanner.route, scanner.refusals)
-        async with scanner.read(index, index.plan(blocks), ReaderOffset()) as batches:
+        settings = ReaderSettings(payloads=False, on_unreadable=self._add_unreadable)
+        async with scanner.read(index, index.plan(blocks), ReaderOffset(), settings) as batches:
             async for batch in batches:
                 producer, times = self._producers.get(batch.sender, (b"", range(0)))
                 if producer == batch.producer and stamp_ns(batch.hlc) in times:

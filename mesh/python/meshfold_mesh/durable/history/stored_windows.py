@@ -12,6 +12,7 @@ from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.stored_events import AHEAD_NS, digest_of
 from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_security.stamps import stamp_ns
 
@@ -66,8 +67,6 @@ class StoredWindows:
 
     async def load(self, scanner: Scanner) -> None:
         """Read the route. It raises the errors of `Node.history`."""
-        scanner.reads_payloads = False
-        scanner.on_unreadable = lambda _, header: self.add_unknown(stamp_ns(header.hlc) + AHEAD_NS)
         await scanner.run(partial(self._scan, scanner))
         for spans in self._spans.values():
             spans.sort()
@@ -84,7 +83,10 @@ class StoredWindows:
                 self.add_unknown(NEVER if state.is_incomplete else state.expired_ns + AHEAD_NS)
         await index.load(scanner.on_progress)
         intake = Intake(scanner.route, scanner.refusals)
-        async with scanner.read(index, index.plan(index.blocks), ReaderOffset()) as batches:
+        settings = ReaderSettings(
+            payloads=False, on_unreadable=lambda _, header: self.add_unknown(stamp_ns(header.hlc) + AHEAD_NS)
+        )
+        async with scanner.read(index, index.plan(index.blocks), ReaderOffset(), settings) as batches:
             async for batch in batches:
                 superseded_ns = scanner.log.supersessions.superseded_ns(batch)
                 with scanner.rejecting_malformed(batch):

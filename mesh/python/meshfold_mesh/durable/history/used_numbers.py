@@ -18,6 +18,7 @@ from meshfold_mesh.base.producer_keys import RunKey, run_key, tags_of
 from meshfold_mesh.durable.history.lookup import EventLookup, StoredEvent
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.offset import ONE_ROUTE_SOURCES_MAX, ReaderOffset
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_security import Header
 from meshfold_security.stamps import stamp_ns
 
@@ -78,7 +79,6 @@ class UsedNumbers:
     async def _scan_with_retries(self) -> None:
         while True:
             scanner = self._scanner()
-            scanner.on_unreadable = self._record_unreadable
             try:
                 return await scanner.run(partial(self._scan, scanner))
             except MeshfoldError as error:
@@ -96,7 +96,8 @@ class UsedNumbers:
         for block in index.blocks:
             for events in block.summary.events:
                 self._record(run_key(events.producer(block.writer), events.incarnation), events.last_seq)
-        async with scanner.read(index, index.plan([]).after(after_seq), ReaderOffset()) as batches:
+        settings = ReaderSettings(on_unreadable=self._record_unreadable)
+        async with scanner.read(index, index.plan([]).after(after_seq), ReaderOffset(), settings) as batches:
             async for batch in batches:
                 self._record(run_key(batch.producer, batch.incarnation), batch.last_seq)
         self._generation = index.generation
