@@ -16,6 +16,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.base.producer_keys import SourceKey, run_key, source_key
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.client.vouchers import Vouchers
@@ -26,6 +27,7 @@ from meshfold_mesh.durable.reading.frames import StoredFrame, StoredFrames
 from meshfold_mesh.durable.reading.home_position import Completeness, HomeEntry, HomePosition
 from meshfold_mesh.durable.reading.mirrored import MirroredBatch, unwrap
 from meshfold_mesh.durable.reading.missing_events import MissingEvents
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.trust import MeshTrust
@@ -108,7 +110,7 @@ class FrameCollector:
         self._sealing = sealing
         self._refusals = refusals
         self.entries = log.entries([route], offset)
-        self._numbering = Deduplicator(offset, refusals.reject)
+        self._numbering = Deduplicator(offset, refusals.reject, ReaderSettings(lasting=True))
         self._missing = MissingEvents(offset, [route])
         self._following: FollowResponse | None = None
         self._frames = StoredFrames(self.entries, [route], self._numbering, refusals.reject, self._count)
@@ -287,8 +289,8 @@ class FrameCollector:
         A frame is encrypted only once, so its counter identifies it on every path.
         """
         cursor = self._cursor
-        source = bytes.fromhex(site) + header.sender_tag + header.incarnation
-        frames = cursor.frames.touch(source + header.generation.to_bytes(4), RUNS_MAX)
+        source = source_key(bytes.fromhex(site), run_key(header.sender_tag, header.incarnation))
+        frames = cursor.frames.touch(SourceKey(source + header.generation.to_bytes(4)), RUNS_MAX)
         number = header.frame_ctr // 2 + 1
         if frames.leading(number, number):
             return False

@@ -20,11 +20,13 @@ from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.local_client import LocalClient
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.deduplicator import Deduplicator
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.durable.summary import SUMMARY
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.local_routes import LOCAL_BATCHES, LOCAL_SUMMARIES, LocalOutbox, LocalRange
 from meshfold_mesh.protocol.store import RouteLayout, RouteState, StreamOffset
 from meshfold_security import Header, Opened
+from meshfold_security.stamps import stamp_end_ns
 
 __all__ = ("LocalScanner",)
 
@@ -72,7 +74,7 @@ class _LocalRouteIndex(RouteIndex):
                     after = summary.last_seq
                     summary.first_seq += base
                     summary.last_seq += base
-                    stored_ns = ((summary.max_hlc >> 16) + 1) * 10**6
+                    stored_ns = stamp_end_ns(summary.max_hlc)
                     self.blocks.append(Block(self.route, self._writer, summary, summary.last_seq, stored_ns))
 
     async def load_keys(self, blocks: object, on_progress: Callable[[], object]) -> None:
@@ -98,10 +100,12 @@ class LocalScanner(Scanner):
             return None
         return _LocalRouteIndex(self.log, self._client, self.route, located.state, located.outboxes)
 
-    async def _read(self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
+    async def _read(
+        self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset, settings: ReaderSettings
+    ) -> AsyncGenerator[Batch]:
         assert isinstance(index, _LocalRouteIndex)
         tag = self.route.addr.tag
-        deduplicator = Deduplicator(offset, self.refusals.reject, lasting=False)
+        deduplicator = Deduplicator(offset, self.refusals.reject, settings)
         for first, last in plan.ranges:
             for base, outbox in index.outboxes.items():
                 after = max(0, first - base - 1)
@@ -112,7 +116,8 @@ class LocalScanner(Scanner):
                     self.on_progress()
                     for _ in range(page.damaged):
                         self.refusals.reject("batch", self.route.text)
-                        self.on_rejected(self.route, base + after, None)
+                        if settings.on_rejected is not None:
+                            settings.on_rejected(self.route, base + after, None)
                     for row in page.batches:
                         entry = StreamMessage(base + row.number, row.at_ms * 10**6, "", b"", {}, 0)
                         opened = Opened(

@@ -26,6 +26,7 @@ from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_native import filter_batch
+from meshfold_security.stamps import Stamp
 
 __all__ = ("ProvisionalSpan", "WithheldResults", "provisional_results")
 
@@ -74,7 +75,7 @@ class WithheldResults:
 
 class _Update(NamedTuple):
     event: Event[Any]
-    hlc: int
+    hlc: Stamp
 
     def precedes(self, other: _Update) -> bool:
         mine = self.event
@@ -101,7 +102,7 @@ async def provisional_results(
     async with aclosing(_results(scanner, index, wanted, span.last_seq)) as results:
         async for batch, events in results:
             highest = highest_hlc[batch.producer] = max(batch.hlc, highest_hlc.get(batch.producer, 0))
-            is_ordered &= batch.hlc == highest and not batch.late
+            is_ordered &= batch.hlc == highest and not batch.findings.late
             for event in events:
                 if event.provisional:
                     updates[result_key(event)] = _Update(event, batch.hlc)

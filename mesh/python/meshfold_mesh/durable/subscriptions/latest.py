@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import cached_property
 from itertools import groupby
 
+from meshfold_mesh.base.producer_keys import run_key, source_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
@@ -30,11 +31,13 @@ class LatestReader(DurableReader):
 
     @cached_property
     def _follower(self) -> LatestFollower:
-        follower = LatestFollower(Scanner(self._log, self._refusals, self.route, None), Selection())
-        follower.on_reader = self._on_reader
-        follower.on_missed = lambda batch: self._drop(batch, "coalesced", batch.missed)
-        follower.may_use_index = lambda: not self._has_own_events()
-        return follower
+        return LatestFollower(
+            Scanner(self._log, self._refusals, self.route, None),
+            Selection(),
+            on_reader=self._on_reader,
+            on_missed=lambda batch: self._drop(batch, "coalesced", batch.findings.missed),
+            may_use_index=lambda: not self._has_own_events(),
+        )
 
     def _has_own_events(self) -> bool:
         """Return whether `_unread_keys` needs to know which events of this node are stored."""
@@ -106,7 +109,7 @@ class LatestReader(DurableReader):
             return {}
         graph = self._graph
         ids = graph.producer, graph.incarnation
-        seen = read.sources.get(share.route.tag + b"".join(ids))
+        seen = read.sources.get(source_key(share.route.tag, run_key(*ids)))
         last_seq = seen.last if seen else 0
         if graph.flow.published(share.route) <= last_seq:
             return {}
