@@ -25,9 +25,9 @@ from meshfold_mesh.durable.entry import EntryRows, pack
 from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.voter.store import scrubber
+from meshfold_mesh.voter.store.counted_messages import PARTS
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.stream import StoreStream
-from meshfold_mesh.voter.store.usage import PARTS
 
 __all__ = ("measure",)
 
@@ -106,10 +106,10 @@ class Voter(Member):
         address = next(address for address in self.ledger.routes if address != TABLE.address)
         age_ns = int((self.ledger.routes[address].retention.age_s or 0) * 1e9)
         usage = self.ledger.usage(address)
-        oldest = usage.spans[0]
+        oldest = usage.messages.spans[0]
         self.now_ns = oldest.last_ns + age_ns + age_ns // PARTS
         pending = vars(self.ledger.purger)["_floors"]
-        while pending or usage.subjects_below(oldest.last_seq + 1):  # noqa: ASYNC110 - nor has expiry
+        while pending or usage.index.subjects_below(oldest.last_seq + 1):  # noqa: ASYNC110 - nor has expiry
             await asyncio.sleep(POLL_S)
         return (await self.stored())[2] - before
 

@@ -20,8 +20,7 @@ from meshfold_mesh.live.payloads.server import PayloadServer
 from meshfold_mesh.protocol.declarations import DECLARATION_FIND, FindDeclaration
 from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.store import Retention
-from meshfold_mesh.voter.store.route_of_level_3 import RouteOfLevel3
-from meshfold_mesh.voter.store.store_catalog import ROUTE_RECORD
+from meshfold_mesh.voter.store.store_catalog import ROUTE_RECORD, _RouteOfLevel3
 from meshfold_security import Identity
 
 RULES = """
@@ -253,7 +252,7 @@ def test_the_upgrade_declares_the_routes_that_may_have_lazy_payloads(
     kind: type, lazy_bytes: int | None
 ) -> None:
     schemas = (mf.Schema.of(kind).description,)
-    old = RouteOfLevel3(
+    old = _RouteOfLevel3(
         "at_least_once", Retention(), "sealed", b"secret", "a", "b", schemas=schemas, author="c"
     )
     record = ROUTE_RECORD.decode(msgspec.msgpack.encode(old))

@@ -24,7 +24,8 @@ from meshfold_mesh.durable.offset import UnfinishedRange
 from meshfold_mesh.durable.reading.latest_table import LatestTable
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
-from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
+from meshfold_mesh.voter.store.counted_messages import SPANS_MAX
+from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_ops.cli.store_check import StoreState, assess_store
 
 
@@ -36,13 +37,19 @@ def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) ->
     retention = Retention(chance.uniform(50, 500), chance.randint(5000, 50_000), chance.randint(200, 2000))
     for seq in range(1, 800):
         stored[seq] = chance.randint(1, 200), chance.randint(1, 9)
-        usage.add(StreamOffset(seq, seq * 10**9), *stored[seq], retention)
+        usage.messages.add(StreamOffset(seq, seq * 10**9), *stored[seq], retention)
         usage.expire(retention, seq * 10**9)
-        stored = {number: one for number, one in stored.items() if number >= usage.floor_seq}
-        assert (usage.entries, usage.events) == (len(stored), sum(events for _, events in stored.values()))
-        assert sum(size for size, _ in stored.values()) == usage.size_bytes <= retention.size_bytes
-        assert usage.events <= (retention.events or 0) * 1.1 and len(stored) <= (retention.age_s or 0) * 1.1
-        assert len(stored) >= min(seq, 25) and len(usage.spans) <= SPANS_MAX
+        stored = {number: one for number, one in stored.items() if number >= usage.messages.floor_seq}
+        assert (usage.messages.entries, usage.messages.events) == (
+            len(stored),
+            sum(events for _, events in stored.values()),
+        )
+        assert sum(size for size, _ in stored.values()) == usage.messages.size_bytes <= retention.size_bytes
+        assert (
+            usage.messages.events <= (retention.events or 0) * 1.1
+            and len(stored) <= (retention.age_s or 0) * 1.1
+        )
+        assert len(stored) >= min(seq, 25) and len(usage.messages.spans) <= SPANS_MAX
 
 
 async def after_a_crash(folder: Path) -> list[Row]:

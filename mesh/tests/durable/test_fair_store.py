@@ -119,16 +119,16 @@ def test_a_lower_size_limit_removes_nothing_that_is_within_it() -> None:
     usage = RouteUsage("")
     small = Retention(size_bytes=MIB)
     for seq in range(1, 13):
-        usage.add(StreamOffset(seq, seq), MIB, 1, Retention())
-    usage.mark_coarse()
+        usage.messages.add(StreamOffset(seq, seq), MIB, 1, Retention())
+    usage.messages.mark_coarse()
     usage.expire(small, 0)
-    assert usage.events == 4
-    usage.add(StreamOffset(13, 13), MIB // 2, 1, small)
+    assert usage.messages.events == 4
+    usage.messages.add(StreamOffset(13, 13), MIB // 2, 1, small)
     assert not usage.expire(small, 0)
     for seq in (14, 15):
-        usage.add(StreamOffset(seq, seq), MIB // 2, 1, small)
+        usage.messages.add(StreamOffset(seq, seq), MIB // 2, 1, small)
     usage.expire(small, 0)
-    assert usage.events == 2
+    assert usage.messages.events == 2
 
 
 async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated_mesh: SimulatedMesh) -> None:

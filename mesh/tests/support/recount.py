@@ -44,26 +44,27 @@ def miscounts(mesh: SimulatedMesh, voters: Iterable[str] = ("hub",)) -> list[str
 
 
 def _differences(usage: RouteUsage, messages: list[Record]) -> Iterator[str]:
-    retained = [record for record in messages if usage.floor_seq <= record.seq <= usage.last_seq]
+    counted = usage.messages
+    retained = [record for record in messages if counted.floor_seq <= record.seq <= counted.last_seq]
     size_bytes = sum(record.size_bytes for record in retained)
     # A span that is trimmed in part keeps its size.
-    trimmed_bytes = sum(span.size_bytes for span in usage.spans if span.first_seq < usage.floor_seq)
-    if not 0 <= usage.size_bytes - size_bytes <= trimmed_bytes:
-        yield f"{usage.size_bytes} bytes are counted, but {size_bytes} are stored"
+    trimmed_bytes = sum(span.size_bytes for span in counted.spans if span.first_seq < counted.floor_seq)
+    if not 0 <= counted.size_bytes - size_bytes <= trimmed_bytes:
+        yield f"{counted.size_bytes} bytes are counted, but {size_bytes} are stored"
     labels = list(map(_label, filter(is_entry, retained)))
     events = sum(int.from_bytes(label[24:28]) for label in labels)
     # Of an entry from just before its writer regained the route, only the bytes are counted.
-    if usage.entries > len(labels) or (
-        usage.entries == len(labels) and not trimmed_bytes and usage.events != events
+    if counted.entries > len(labels) or (
+        counted.entries == len(labels) and not trimmed_bytes and counted.events != events
     ):
-        yield f"{usage.events} events in {usage.entries} entries are counted, not {events} in {len(labels)}"
+        yield f"{counted.events} events in {counted.entries} entries, instead of {events} in {len(labels)}"
     stored = defaultdict[tuple[bytes, int], list[SeqRange]](list)
     for label in labels:
         if len(label) > 72:
             first, more = struct.unpack_from(">QI", label, 72)
             stored[label[:8], int.from_bytes(label[104:112])].append((first, first + more))
     # The ranges include expired rows.
-    for writer, ranges in () if usage.floor_seq else usage.stored.writers.items():
+    for writer, ranges in () if counted.floor_seq else usage.stored.writers.items():
         for rows, _ in ranges:
             if absent := difference([(rows.first, rows.last)], union(stored[writer, rows.outbox])):
                 yield f"the rows {absent} are not stored, and would not be refilled"

@@ -32,13 +32,13 @@ from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store import foreign_messages, ledger
+from meshfold_mesh.voter.store.counted_messages import CountedMessages
 from meshfold_mesh.voter.store.entry_sum import EntrySum
 from meshfold_mesh.voter.store.expiry_schedule import ExpirySchedule
 from meshfold_mesh.voter.store.ledger import IDLE_HEAD_MS, SKEW_MS_MAX, Ledger
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
-from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Capability
 from meshfold_security.grant_store import GrantStore, Policy
 from security.tests.parties import CLUSTER, NOW_MS, Mesh
@@ -256,7 +256,7 @@ class Model:
     def has_indexed(self, message: StreamMessage) -> bool:
         usage = self.real.usage(self.address)
         has_extent = any(
-            low <= message.seq <= high for low, high in usage.extents.get(self.writer.keys.tag, ())
+            low <= message.seq <= high for low, high in usage.index.extents.get(self.writer.keys.tag, ())
         )
         assert has_extent == usage.uses_schema(message.seq.to_bytes(4))
         return has_extent
@@ -325,7 +325,9 @@ class Model:
         await self.count()
         usage = self.real.usage(self.address)
         assert self.has_indexed(first) and self.has_indexed(last) and not self.has_indexed(chunk)
-        assert (usage.extents[tag][-1][0] == last.seq) == is_new_run or len(usage.extents[tag]) > 8
+        assert (usage.index.extents[tag][-1][0] == last.seq) == is_new_run or len(
+            usage.index.extents[tag]
+        ) > 8
         assert usage.recorded.last_row(tag)[0] == last.seq
         assert self.real.last_run(self.address, tag) == self.writer_run
         assert self.real.last_run(self.address, bytes(8)) == 0
@@ -465,7 +467,7 @@ class Model:
         self.drop(self.address)
         first = self.keep(self.append())
         await self.save()
-        assert self.real.usage(self.address).mark == uncounted.seq
+        assert self.real.usage(self.address).snapshots.mark == uncounted.seq
         assert not await self.real.lacks(self.address, uncounted.seq, b"")
         assert await self.real.lacks("unknown", uncounted.seq, b"")
         with patch.dict(self.stream.messages, clear=True):
@@ -548,7 +550,7 @@ class Model:
         self.real.begin_refill(PLAIN)
         await self.real.save_usages()
         await self.crash_and_reopen()
-        assert [self.real.usage(address).expected_events for address in (PLAIN, LATEST)] == [0, 6]
+        assert [self.real.usage(address).mirror.expected_events for address in (PLAIN, LATEST)] == [0, 6]
 
     def check(self) -> None:
         self.real.check_invariants()
@@ -561,7 +563,7 @@ class Model:
             )
             assert self.real.quota(name) == expected
         for address in ROUTES:
-            assert self.real.usage(address).events == sum(
+            assert self.real.usage(address).messages.events == sum(
                 charge.events for charge in charges if charge.address == address
             )
         assert self.kept.keys() <= self.stream.messages.keys()
@@ -741,11 +743,15 @@ def test_the_schedule_expires_the_same_as_a_scan_of_all_routes(seed: int) -> Non
 async def test_a_sum_outlasts_batches() -> None:
     traffic = Traffic(0)
     await traffic.open()
-    with patch.object(RouteUsage, "add", autospec=True, side_effect=RouteUsage.add) as add:
+    with patch.object(CountedMessages, "add", autospec=True, side_effect=CountedMessages.add) as add:
         for traffic.address in [PLAIN, PLAIN, OTHER, MIRROR] * 32:
             await traffic.real.count([traffic.entry()])
             await traffic.real.settle()
-        assert [traffic.real.usage(address).entries for address in (PLAIN, OTHER, MIRROR)] == [64, 32, 32]
+        assert [traffic.real.usage(address).messages.entries for address in (PLAIN, OTHER, MIRROR)] == [
+            64,
+            32,
+            32,
+        ]
     assert add.call_count == 2 * 3
 
 
@@ -759,8 +765,8 @@ async def test_expiry_waits_for_the_next_save_unless_a_writer_is_near_its_quota(
         await real.count([traffic.entry(size=10_000)])
         await real.expire_near_quota()
         await real.settle()
-        assert real.usage(PLAIN).entries == entries
-    assert traffic.catalog.usage(PLAIN, real.head.generation).floor_seq == real.counted.seq
+        assert real.usage(PLAIN).messages.entries == entries
+    assert traffic.catalog.usage(PLAIN, real.head.generation).messages.floor_seq == real.counted.seq
     assert not real.quotas.nodes_near_quota()
 
 
@@ -768,4 +774,4 @@ async def test_the_first_entry_of_a_writer_may_be_a_part_of_a_row() -> None:
     traffic = Traffic(0)
     await traffic.open()
     await traffic.real.count([traffic.entry({"last_part": 1}), traffic.entry()])
-    assert traffic.real.usage(PLAIN).entries == 2
+    assert traffic.real.usage(PLAIN).messages.entries == 2

@@ -22,8 +22,8 @@ METER = b"meter..."
 
 def counted(usage: RouteUsage, entries: list[EntryRows]) -> RouteUsage:
     for rows in entries:
-        seq = usage.last_seq + 1
-        usage.add(StreamOffset(seq, seq), 1, rows.events, Retention(events=200))
+        seq = usage.messages.last_seq + 1
+        usage.messages.add(StreamOffset(seq, seq), 1, rows.events, Retention(events=200))
         usage.record_rows(METER, rows, is_latest=False)
     return msgspec.msgpack.decode(msgspec.msgpack.encode(usage), type=RouteUsage)
 
@@ -71,7 +71,7 @@ def test_continuing_from_an_earlier_usage_equals_counting_again(seed: int) -> No
     recounted = counted(RouteUsage("first"), entries).continued_in("second")
     usages = counted(continued, entries[saved:end]), counted(recounted, entries[:end])
     first, second = (
-        (usage.spans, usage.stored, usage.lost_events, list(usage.recorded.lost_times(METER)))
+        (usage.messages.spans, usage.stored, usage.lost_events, list(usage.recorded.lost_times(METER)))
         for usage in usages
     )
     assert first == second

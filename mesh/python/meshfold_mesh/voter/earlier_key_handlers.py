@@ -115,4 +115,4 @@ class EarlierKeyHandlers:
             return False
         if address.site is not None:
             return True
-        return not is_limited and epochs >= catalog.usage(address.text, head.generation).snapshot_epochs
+        return not is_limited and epochs >= catalog.usage(address.text, head.generation).snapshots.key_epochs

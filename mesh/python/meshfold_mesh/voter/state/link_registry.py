@@ -59,16 +59,7 @@ _TOKEN: Final = Codec("control.link_token", IssuedToken)
 
 
 class _RemoteVotersV3(msgspec.Struct, frozen=True, array_like=True):
-    number: int
-    issued_ms: int
-    issuers: tuple[bytes, ...]
-    voucher_pub: bytes
-    since_ns: int
-    must_rotate: bool
-
-
-class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
-    """A voter list of another mesh."""
+    """The fields that `RemoteVoters` has had since level 3."""
 
     number: int
     issued_ms: int
@@ -79,6 +70,11 @@ class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
     since_ns: int
     #: whether a removed voter may still know the keys of the routes that the mesh receives
     must_rotate: bool
+
+
+class RemoteVoters(_RemoteVotersV3, frozen=True):
+    """A voter list of another mesh."""
+
     #: how often the root keys had been replaced
     rotations: int = 0
 

@@ -50,7 +50,7 @@ class ChangeHandlers:
                     return StoreChanges(term, last, newest, None)
                 last[ledger.head.generation] = change
                 if selects(query.patterns, address):
-                    newest[address] = ledger.usage(address).newest
+                    newest[address] = ledger.usage(address).messages.newest
         return StoreChanges(term, last, newest, counted)
 
     async def _counted(self, ledgers: list[Ledger]) -> StreamOffset:

@@ -28,9 +28,9 @@ def after_last_entry(usage: RouteUsage, writer: bytes) -> list[CutOff]:
 
     They need no record, and also cover the entries that the ledger has never seen.
     """
-    last = usage.last_entries.get(writer, StreamOffset())
+    last = usage.writers.last_entries.get(writer, StreamOffset())
     # The number of an expired entry may be one of an earlier generation.
-    is_retained = overlaps(usage.extents.get(writer, []), last.seq, last.seq)
+    is_retained = overlaps(usage.index.extents.get(writer, []), last.seq, last.seq)
     by_time = [] if is_retained else [CutOff.after_time(last.time_ns)]
     return [CutOff.after_entry(last.seq), *by_time]
 

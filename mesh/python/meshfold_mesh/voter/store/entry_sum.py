@@ -44,8 +44,8 @@ class EntrySum:
         #: the last entry
         self._message = message
         self._label = label
-        self._room_bytes, self._room_events, end_ns = usage.room(retention)
-        self._end_ns = min(end_ns, usage.replayed_after_ns(label.writer))
+        self._room_bytes, self._room_events, end_ns = usage.messages.room(retention)
+        self._end_ns = min(end_ns, usage.writers.replayed_after_ns(label.writer))
         self._row_step_ms = None if label.rows is None else usage.row_step_ms(label.writer, label.rows)
 
     def can_add(self, message: StreamMessage, label: EntryLabel, size_bytes: int) -> bool:
@@ -98,13 +98,13 @@ class EntrySum:
         label = self._label
         at = self._message.stream_offset
         _, _, kind, token, _ = self._message.subject.split(".", 4)
-        usage.add_subject(kind, token, at.seq)
-        usage.add_extent(label.writer, at.seq, is_new_run=False)
-        usage.add_schema(label.schema_tag, at.seq)
-        usage.labels[b"s" + label.writer] = label.run, label.number
-        usage.last_entries[label.writer] = at
-        usage.events_ns[label.writer] = at.time_ns
-        usage.add(at, self.size_bytes, self._events, self.retention, entries=self._entries)
+        usage.index.add_subject(kind, token, at.seq)
+        usage.index.add_extent(label.writer, at.seq, is_new_run=False)
+        usage.index.add_schema(label.schema_tag, at.seq, usage.messages.floor_seq)
+        usage.writers.labels[b"s" + label.writer] = label.run, label.number
+        usage.writers.last_entries[label.writer] = at
+        usage.writers.events_ns[label.writer] = at.time_ns
+        usage.messages.add(at, self.size_bytes, self._events, self.retention, entries=self._entries)
         usage.charges[self.account] += self.size_bytes
         if self._first_rows is not None and label.rows is not None:
             rows = self._first_rows.joined(label.rows)._replace(events=self._row_events)

@@ -29,28 +29,29 @@ SILENT_NS: Final = 3600 * 10**9
 
 def record_offline_writers(usage: RouteUsage, writers: list[LastEvents], hlc: int, now_ns: int) -> bool:
     """Record the writers of a statement in the usage of its mirror. Return whether they have changed."""
-    if hlc <= usage.offline_writers_hlc:
+    if hlc <= usage.mirror.offline_writers_hlc:
         return False
-    named_ns = dict(usage.offline_writers)
+    named_ns = dict(usage.mirror.offline_writers)
     offline = [
         ExpiredWriter(last.writer, producer, StreamOffset(0, last.until_ns), last.offline_max_ns)
         for last in writers
         if last.offline_max_ns is not None
         for producer in last.producers
     ][:EXPIRED_WRITERS_MAX]
-    usage.offline_writers_hlc = hlc
-    usage.offline_writers = [(writer, named_ns.get(writer, now_ns)) for writer in offline]
+    usage.mirror.offline_writers_hlc = hlc
+    usage.mirror.offline_writers = [(writer, named_ns.get(writer, now_ns)) for writer in offline]
     return offline != list(named_ns)
 
 
 def _of_mirror(usage: RouteUsage) -> list[ExpiredWriter]:
     """Return the offline writers that were named before the oldest entry of a mirror was stored."""
-    expired_seq = max(1, usage.expired_seq)
+    expired_seq = max(1, usage.expired.seq)
     return [
         # The clock of another site must not advance the time of storage of a reader.
         replace(writer, last=StreamOffset(expired_seq, min(writer.last.time_ns, named_ns)))
-        for writer, named_ns in usage.offline_writers
-        if usage.expired_ns and (not usage.spans or named_ns < usage.spans[0].first_ns)
+        for writer, named_ns in usage.mirror.offline_writers
+        if usage.expired.stored_ns
+        and (not usage.messages.spans or named_ns < usage.messages.spans[0].first_ns)
     ]
 
 
@@ -67,9 +68,10 @@ class ExpiredWriters:
             return _of_mirror(usage)
         expired = [
             (last.time_ns, tag)
-            for tag, last in usage.last_entries.items()
+            for tag, last in usage.writers.last_entries.items()
             # A node that has only declared the route leaves no gap.
-            if tag not in usage.extents and (tag in usage.events_ns or self._producers(address, tag) != [tag])
+            if tag not in usage.index.extents
+            and (tag in usage.writers.events_ns or self._producers(address, tag) != [tag])
         ]
         writers: list[ExpiredWriter] = []
         for _, tag in heapq.nlargest(EXPIRED_WRITERS_MAX, expired):
@@ -78,22 +80,24 @@ class ExpiredWriters:
             if writer is not None and self._catalog.groups(address, tag) is None:
                 offline_max_ns = self._offline_max_ns(Identity.parse(writer.identity))
                 producers = self._producers(address, tag)
-                last = usage.last_entries[tag]
+                last = usage.writers.last_entries[tag]
                 writers += (ExpiredWriter(tag, producer, last, offline_max_ns) for producer in producers)
         return writers[:EXPIRED_WRITERS_MAX]
 
     def last_events(self, address: str, usage: RouteUsage, now_ns: int) -> list[LastEvents]:
         """Return the newest events of a route that no later frame of their writer accounts for."""
         events: list[LastEvents] = []
-        for tag, stored_ns in usage.events_ns.items():
-            is_appender = tag in usage.appenders
+        for tag, stored_ns in usage.writers.events_ns.items():
+            is_appender = tag in usage.writers.appenders
             is_refillable = False
             for since_ns, until_ns, is_abandoned in usage.recorded.lost_times(tag):
                 if is_appender or is_abandoned:
                     events.append(LastEvents(tag, [], until_ns, since_ns, is_appender=True))
                 else:
                     is_refillable = True
-            last_ns = usage.last_entries[tag].time_ns if tag in usage.last_entries else stored_ns
+            last_ns = (
+                usage.writers.last_entries[tag].time_ns if tag in usage.writers.last_entries else stored_ns
+            )
             if now_ns - last_ns >= (SILENT_NS if self._trust.directory.alive(tag) else OFFLINE_NS):
                 events.append(LastEvents(tag, [], stored_ns, None, is_appender, is_refillable))
         newest = heapq.nlargest(WRITERS_MAX, events, key=lambda last: last.until_ns)

@@ -287,7 +287,7 @@ class StoreHandlers:
             if record_offline_writers(usage, statement.writers, hlc, now_ns):
                 await ledger.save_usage(mirror.text)
             has_changed = False
-            if hlc >= usage.offline_writers_hlc:
+            if hlc >= usage.mirror.offline_writers_hlc:
                 # First, so that no sink takes a new supersession for that of a finished rewind.
                 has_changed = await self._supersessions.mark_mirror(
                     mirror.text,
@@ -396,7 +396,7 @@ class StoreHandlers:
                 quota=self._streams.quota(ledger, account_of(text, sender.name)),
                 last_row_ms=ledger.usage(text).recorded.last_row(sender.tag)[1],
                 last_run=ledger.last_run(text, sender.tag),
-                previous_run=ledger.usage(text).previous_runs.get(sender.tag, (0, 0)),
+                previous_run=ledger.usage(text).writers.previous_runs.get(sender.tag, (0, 0)),
                 policy_epoch=self._trust.policy_epoch,
                 key_epochs=self._trust.policy.record.epochs.vector(address.tokens, self._me.clock.now_ms()),
             )
@@ -536,7 +536,7 @@ class StoreHandlers:
         if state is None or not query.site or address.placeholders:
             return RouteStateResponse(state)
         usage = self._usage(address.text)
-        return RouteStateResponse(state, usage.expired_before_link.get(query.site, usage.expired_events))
+        return RouteStateResponse(state, usage.expired.before_link.get(query.site, usage.expired.events))
 
     async def schema(self, sender: Identity, query: SchemaQuery) -> SchemaResponse:
         """Handle `durable_schema`."""
@@ -557,7 +557,7 @@ class StoreHandlers:
         return page
 
     def _with_writer(self, listed: ListedRoute) -> ListedRoute:
-        tag = next(reversed(self._usage(listed.address).extents), b"")
+        tag = next(reversed(self._usage(listed.address).index.extents), b"")
         writer = self._known_writer(parse_address(listed.address), tag)
         if writer is None or len(writer.identity) + sum(map(len, writer.grants)) > LISTED_WRITER_BYTES_MAX:
             return listed
@@ -637,7 +637,7 @@ class StoreHandlers:
         purged_seq = 0 if tombstone is None else tombstone.end_seq_in(ledger.head.generation)
         if (record := ledger.routes.get(address)) is None:
             return MirrorState(None, 0, purged_seq)
-        return MirrorState(record.retention, ledger.usage(address).floor_seq, purged_seq)
+        return MirrorState(record.retention, ledger.usage(address).messages.floor_seq, purged_seq)
 
     async def writer(self, sender: Identity, query: WriterQuery) -> WriterResponse:
         """Handle `durable_writer`."""

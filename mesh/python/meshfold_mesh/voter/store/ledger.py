@@ -144,7 +144,7 @@ class Ledger:
         self._removed: int | None = None
         #: the broker's wall clock minus the local monotonic clock, at the last check
         self._broker_offset_ms = 0
-        #: the routes that have `RouteUsage.excess_bytes`
+        #: the routes that have `CountedMessages.excess_bytes`
         self._oversized: set[str] = set()
         self.lag = CountingLag()
         #: whether `settle` should run without waiting for its interval
@@ -215,13 +215,13 @@ class Ledger:
     async def add_appender(self, address: str, writer: bytes) -> None:
         """Record that a writer uses `node.bridge.append`. It raises the errors of `StoreCatalog`."""
         usage = self.usage(address)
-        if writer not in usage.appenders:
-            usage.appenders.append(writer)
+        if writer not in usage.writers.appenders:
+            usage.writers.appenders.append(writer)
             await self.save_usage(address)
 
     def last_run(self, address: str, writer: bytes) -> int:
         """The highest run in the labels that a writer has used on a route."""
-        labels = self.usage(address).labels
+        labels = self.usage(address).writers.labels
         return max((run for sender, (run, _) in labels.items() if sender.endswith(writer)), default=0)
 
     async def count(self, messages: Sequence[StreamMessage]) -> None:
@@ -308,7 +308,7 @@ class Ledger:
         usage = self.usage(address)
         if not is_covered(after_last_entry(usage, label.writer)):
             return _Verdict.ACCEPTED
-        run, number, time_ns = usage.earlier_labels.get(label.writer, (0, 0, 0))
+        run, number, time_ns = usage.writers.earlier_labels.get(label.writer, (0, 0, 0))
         # A time in the future is that of a clock which has been corrected since.
         is_old = message.time_ns <= time_ns or message.time_ns // 10**6 > self._broker_ms() + FUTURE_MS
         if is_old and (label.run, label.number) <= (run, number):
@@ -343,7 +343,9 @@ class Ledger:
     def _has_room(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
         """Whether a message is counted already, or its writer's quota admits it."""
         node = self._usages.name_of(address, label.writer)
-        return message.seq <= self.usage(address).last_seq or self.quotas.admit(node, size_of(message))
+        return message.seq <= self.usage(address).messages.last_seq or self.quotas.admit(
+            node, size_of(message)
+        )
 
     def _add(
         self,
@@ -362,31 +364,31 @@ class Ledger:
         :param is_cut_off: whether readers must reject it, unless its writer owns the route again
         """
         usage = self.usage(address)
-        if message.seq <= usage.last_seq:
+        if message.seq <= usage.messages.last_seq:
             return True
         self._usages.add_subject(address, message.subject, message.seq)
-        if message.seq < usage.floor_seq:
+        if message.seq < usage.messages.floor_seq:
             return True
         is_from_voter = kind == "s" and self._is_from_voter(label)
         sender = (b"v" if is_from_voter else kind.encode()) + label.writer
-        previous = usage.labels.get(sender, (0, 0))
+        previous = usage.writers.labels.get(sender, (0, 0))
         if (label.run, label.number) <= previous:
             return False
         if label.run != previous[0] and 0 < (last_run := self.last_run(address, label.writer)) < label.run:
             usage.end_run(label.writer, last_run)
         if kind == "s":
-            usage.add_extent(label.writer, message.seq, is_new_run=label.run != previous[0])
-            usage.add_schema(label.schema_tag, message.seq)
-        usage.labels[sender] = label.run, label.number
+            usage.index.add_extent(label.writer, message.seq, is_new_run=label.run != previous[0])
+            usage.index.add_schema(label.schema_tag, message.seq, usage.messages.floor_seq)
+        usage.writers.labels[sender] = label.run, label.number
         events = label.events if kind == "s" else None
         payer = label.writer
         if is_from_voter:
-            payer = next(reversed(usage.retired or usage.last_entries), payer)
+            payer = next(reversed(usage.writers.retired or usage.writers.last_entries), payer)
         elif kind == "s" and not is_cut_off:
-            usage.last_entries[label.writer] = message.stream_offset
+            usage.writers.last_entries[label.writer] = message.stream_offset
             self._cut_offs.end(address, label.writer)
             if events and not message.is_refilled:
-                usage.events_ns[label.writer] = message.time_ns
+                usage.writers.events_ns[label.writer] = message.time_ns
         self._usages.add(address, payer, message.stream_offset, size_of(message) + more_bytes, events)
         if kind == "s" and label.rows is not None:
             usage.record_rows(label.writer, label.rows, is_latest=self.routes[address].delivery == "latest")
@@ -394,7 +396,7 @@ class Ledger:
         return True
 
     def _check_size(self, address: str) -> None:
-        if self.usage(address).excess_bytes(self.routes[address].retention) > 0:
+        if self.usage(address).messages.excess_bytes(self.routes[address].retention) > 0:
             self._oversized.add(address)
             self.urgent = True
 
@@ -406,15 +408,15 @@ class Ledger:
         if kind != "s":
             return self._add(address, kind, message, label)
         usage = self.usage(address)
-        is_new = message.seq > usage.last_seq and message.seq >= usage.floor_seq
+        is_new = message.seq > usage.messages.last_seq and message.seq >= usage.messages.floor_seq
         held = self._held.just_before(key, message.time_ns)
         if not self._add(address, kind, message, label, sum(size_of(entry.message) for entry in held)):
             return False
         self._held.release(key)
         for entry in held:
-            self.usage(address).include_earlier(entry.message.seq)
-            self.usage(address).add_extent(label.writer, entry.message.seq, is_new_run=True)
-            self.usage(address).add_schema(entry.label.schema_tag, message.seq)
+            usage.messages.include_earlier(entry.message.seq)
+            usage.index.add_extent(label.writer, entry.message.seq, is_new_run=True)
+            usage.index.add_schema(entry.label.schema_tag, message.seq, usage.messages.floor_seq)
         self._record_digest(address, message, label)
         record = self.routes[address]
         # A `latest` route records only its last row, whose events a sum does not have.
@@ -494,8 +496,8 @@ class Ledger:
 
     def begin_refill(self, address: str) -> None:
         """Record that a writer knows this generation. A link then counts what it cannot refill."""
-        if (usage := self.usage(address)).expected_events:
-            usage.expected_events = 0
+        if (mirror := self.usage(address).mirror).expected_events:
+            mirror.expected_events = 0
             self._usages.unsaved.add(address)
 
     async def save_usages(self) -> None:
@@ -550,7 +552,7 @@ class Ledger:
 
     def may_have_reused(self, address: str, writer: bytes, entry: StreamOffset) -> bool:
         """Whether an entry is newer than the last one of its writer, but has no higher number."""
-        last = self.usage(address).last_entries.get(writer) if address in self.routes else None
+        last = self.usage(address).writers.last_entries.get(writer) if address in self.routes else None
         return last is not None and entry.seq <= last.seq and entry.time_ns > last.time_ns
 
     async def has_entry(self, address: str, writer: bytes, seq: int, digest: bytes) -> bool:
@@ -558,8 +560,8 @@ class Ledger:
         if address not in self.routes:
             return False
         usage = self.usage(address)
-        last_seq = usage.last_entries.get(writer, StreamOffset()).seq
-        if max(last_seq, usage.floor_seq - 1) < seq <= self.counted.seq:
+        last_seq = usage.writers.last_entries.get(writer, StreamOffset()).seq
+        if max(last_seq, usage.messages.floor_seq - 1) < seq <= self.counted.seq:
             return False
         if digest:
             return not await self.lacks(address, seq, digest)
@@ -575,7 +577,7 @@ class Ledger:
         message = await self._stream.message(self.head.stream, seq=seq)
         if message is not None:
             return hashlib.sha256(message.data).digest() != digest
-        return address not in self.routes or seq >= self.usage(address).floor_seq
+        return address not in self.routes or seq >= self.usage(address).messages.floor_seq
 
     async def is_intact(self, address: str | None) -> bool:
         """Return whether the stream has the last counted message and a route's entries.
@@ -620,7 +622,7 @@ class Ledger:
 
     async def _has_entries(self, addresses: list[str]) -> bool:
         async def has_entries(address: str) -> bool:
-            expected = self.usage(address).entries if address in self.routes else 0
+            expected = self.usage(address).messages.entries if address in self.routes else 0
             return not expected or await self._stream.entries(self.head.stream, address) >= expected
 
         for start in range(0, len(addresses), AT_ONCE):

@@ -115,7 +115,7 @@ class LimitHandlers:
             retention = Retention(*structs.astuple(query.retention or known.retention))
             if retention.size_bytes < known.retention.size_bytes:
                 usage = ledger.usage(address.text)
-                usage.mark_coarse()
+                usage.messages.mark_coarse()
                 await self._catalog.put_usage(address.text, usage)
             record = structs.replace(known, retention=retention, pinned=query.retention is not None)
             await self._catalog.put_route(address.text, record)

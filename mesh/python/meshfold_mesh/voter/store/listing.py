@@ -46,29 +46,29 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
     declared = record.delivery, record.retention, record.listed_schema(), record.secrecy, record.token
     return RouteState(
         *declared,
-        usage.events,
-        usage.size_bytes,
-        usage.expired_seq,
-        usage.mark,
-        expired_events=usage.expired_events,
-        newest=usage.newest,
+        usage.messages.events,
+        usage.messages.size_bytes,
+        usage.expired.seq,
+        usage.snapshots.mark,
+        expired_events=usage.expired.events,
+        newest=usage.messages.newest,
         generation=usage.generation,
-        expired_run=usage.expired_run,
+        expired_run=usage.expired.run,
         lost_events=usage.lost_events,
         is_incomplete=usage.recorded.is_incomplete,
-        expired_ns=usage.expired_ns,
-        has_uncounted_expiry=usage.has_uncounted_expiry,
-        writers=len(usage.last_entries),
-        lacks_positions=bool(usage.appenders) or usage.recorded.lacks_abandoned_rows,
-        compacted=usage.compacted,
-        replaced_seq=max(usage.compacted.seq, usage.replaced_seq, usage.floor_seq - 1),
+        expired_ns=usage.expired.stored_ns,
+        has_uncounted_expiry=usage.expired.has_uncounted,
+        writers=len(usage.writers.last_entries),
+        lacks_positions=bool(usage.writers.appenders) or usage.recorded.lacks_abandoned_rows,
+        compacted=usage.snapshots.compacted,
+        replaced_seq=max(usage.snapshots.last_seq, usage.messages.floor_seq - 1),
     )
 
 
 def _lost_ranges(address: str, usage: RouteUsage, writer: bytes) -> Iterator[LostRange]:
     for since_ns, until_ns, is_abandoned in usage.recorded.lost_times(writer):
         lost = address, writer, since_ns, until_ns
-        if writer in usage.appenders:
+        if writer in usage.writers.appenders:
             yield LostRange(*lost, "appended")
         elif is_abandoned:
             yield LostRange(*lost, "abandoned")
@@ -122,7 +122,7 @@ class StoredRoutes:
             return None
         usages = by_address.values()
         # The newest route with a history, or else the newest of all. Decoding all records would take long.
-        newest_first = sorted(by_address, key=lambda text: -by_address[text].newest.seq)
+        newest_first = sorted(by_address, key=lambda text: -by_address[text].messages.newest.seq)
         routes = (
             (record, by_address[text]) for text in newest_first if (record := self._catalog.route(text))
         )
@@ -130,12 +130,12 @@ class StoredRoutes:
         shown = next((own for own in chain([newest], routes) if own[0].delivery != "latest"), newest)
         return structs.replace(
             _state(*shown),
-            events=sum(usage.events for usage in usages),
-            size_bytes=sum(usage.size_bytes for usage in usages),
-            expired_seq=max(usage.expired_seq for usage in usages),
-            expired_events=sum(usage.expired_events for usage in usages),
-            expired_ns=max(usage.expired_ns for usage in usages),
-            has_uncounted_expiry=any(usage.has_uncounted_expiry for usage in usages),
+            events=sum(usage.messages.events for usage in usages),
+            size_bytes=sum(usage.messages.size_bytes for usage in usages),
+            expired_seq=max(usage.expired.seq for usage in usages),
+            expired_events=sum(usage.expired.events for usage in usages),
+            expired_ns=max(usage.expired.stored_ns for usage in usages),
+            has_uncounted_expiry=any(usage.expired.has_uncounted for usage in usages),
             lost_events=min(sum(usage.lost_events for usage in usages), 2**62),
             is_incomplete=any(usage.recorded.is_incomplete for usage in usages),
         )
@@ -167,7 +167,7 @@ class StoredRoutes:
     def with_events_after(self, address: Address, partition: Partition, seq: int) -> list[str]:
         """Return the matches of a partition that have events after an entry, with the quietest first."""
         matches = self._matches(address.pattern, partition)
-        last = sorted((self._usage(text).last_events.seq, text) for text in matches)
+        last = sorted((self._usage(text).messages.last_events.seq, text) for text in matches)
         return [text for last_seq, text in last if last_seq > seq]
 
     def _usages(self, address: Address) -> list[RouteUsage]:
@@ -179,7 +179,7 @@ class StoredRoutes:
             tag: times_ms[0]
             for address in addresses
             for usage in self._usages(address)
-            for tag, times_ms in usage.retired.items()
+            for tag, times_ms in usage.writers.retired.items()
             if self._catalog.has_nothing_unsent(tag)
         }
         return sorted(retired_ms, key=retired_ms.__getitem__)[-CONFIRMED_MAX:]
@@ -193,7 +193,7 @@ class StoredRoutes:
 
     def last_events_ns(self, address: Address) -> int:
         """Return when the last events of a route, or of any match, were stored; 0 if there are none."""
-        return max((usage.last_events.time_ns for usage in self._usages(address)), default=0)
+        return max((usage.messages.last_events.time_ns for usage in self._usages(address)), default=0)
 
     def expired_ns(self, address: Address, readable_since_ns: int = 0) -> int:
         """Return until when the events of a route, or of any match, were stored that cannot be read again.
@@ -201,12 +201,14 @@ class StoredRoutes:
         :param readable_since_ns: the time of storage before which a reader has no permission
         """
         usages = self._usages(address)
-        has_earlier = any(usage.spans and usage.spans[0].first_ns < readable_since_ns for usage in usages)
-        return max([readable_since_ns * has_earlier, *(usage.expired_ns for usage in usages)])
+        has_earlier = any(
+            usage.messages.spans and usage.messages.spans[0].first_ns < readable_since_ns for usage in usages
+        )
+        return max([readable_since_ns * has_earlier, *(usage.expired.stored_ns for usage in usages)])
 
     def resumed_ns(self, address: str, seq: int) -> int | None:
-        """See `RouteUsage.resumed_ns`. It is None for a route with placeholders."""
-        return self._usage(address).resumed_ns(seq) if self._catalog.route(address) else None
+        """See `CountedMessages.resumed_ns`. It is None for a route with placeholders."""
+        return self._usage(address).messages.resumed_ns(seq) if self._catalog.route(address) else None
 
     def _state_of_single(self, address: str, layout: bool) -> RouteState | None:
         record = self._catalog.route(address)
@@ -224,9 +226,9 @@ class StoredRoutes:
 
     def _layout(self, address: str, usage: RouteUsage) -> RouteLayout:
         head = self._catalog.head_of(address)
-        extents = [(writer, *extent) for writer, ranges in usage.known_extents().items() for extent in ranges]
+        extents = [(writer, *extent) for writer, ranges in usage.index.extents.items() for extent in ranges]
         if len(extents) > LISTED_EXTENTS_MAX:
-            extents = [(b"", 1, usage.newest.seq)]
+            extents = [(b"", 1, usage.messages.newest.seq)]
         return RouteLayout("" if head is None else head.stream, self._counted_seq(address), extents)
 
     def page(self, query: ListRoutes, readable: Collection[str]) -> RoutePage:

@@ -100,7 +100,9 @@ class StoreLosses:
             head = ledger.head
             usage = ledger.usage(address) if address in ledger.routes else RouteUsage(head.generation)
             stored = usage.stored.of(*outbox)
-            return StoredRowsResponse(head.generation, True, head.has_lost_end, stored, [], usage.floor_seq)
+            return StoredRowsResponse(
+                head.generation, True, head.has_lost_end, stored, [], usage.messages.floor_seq
+            )
         if not await monitor.wait_until_counted():
             return StoredRowsResponse(ledger.head.generation, False, ledger.head.has_lost_end)
         async with monitor.checked(address) as ledger:

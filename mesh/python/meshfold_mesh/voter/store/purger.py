@@ -2,7 +2,7 @@
 
 The server blocks all writers while it purges. Without a filter it deletes whole blocks, so that is used up to
 the oldest message that any route retains. For a filter with a wildcard it reads every block that has a
-matching message, also beyond the floor, so the other purges name the exact subjects of `RouteUsage.subjects`.
+matching message, also beyond the floor, so the other purges name the exact subjects of `RouteUsage.index`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Purger:
 
     def add(self, address: str, usage: RouteUsage, saved_floor_seq: int) -> None:
         """Schedule the removal of the messages below a floor that the control log has."""
-        if usage.subjects_below(saved_floor_seq):
+        if usage.index.subjects_below(saved_floor_seq):
             self._floors[address] = usage, saved_floor_seq
             self._due[address] = None
             self._added.set()
@@ -79,12 +79,12 @@ class Purger:
             return
         usage, floor_seq = scheduled
         async with self._purging:
-            for prefix in usage.subjects_below(floor_seq):
+            for prefix in usage.index.subjects_below(floor_seq):
                 if address not in self._floors:
                     return
                 subject = f"{self._subjects.root}.{prefix}.{address}"
                 await self._stream.purge(self._name, subject, floor_seq, PURGE_S)
-                usage.record_purge(prefix, floor_seq)
+                usage.index.record_purge(prefix, floor_seq)
             if address in self._floors:
                 self._on_purged(address)
             if self._floors.get(address) is scheduled:
@@ -107,8 +107,8 @@ class Purger:
             await self._stream.purge(self._name, "", before_seq, PURGE_S)
             for address, (usage, floor_seq) in list(self._floors.items()):
                 if floor_seq <= before_seq:
-                    for prefix in usage.subjects_below(floor_seq):
-                        usage.record_purge(prefix, floor_seq)
+                    for prefix in usage.index.subjects_below(floor_seq):
+                        usage.index.record_purge(prefix, floor_seq)
                     del self._floors[address]
                     self._on_purged(address)
 

@@ -78,8 +78,8 @@ class LedgerRecovery:
         head = self._head
         known = {self._ledger.counted, head.counted, head.earlier}
         for versions in self._versions.values():
-            spans = (span for usage in versions for span in usage.spans[-1:])
-            floor_seq = versions[0].floor_seq
+            spans = (span for usage in versions for span in usage.messages.spans[-1:])
+            floor_seq = versions[0].messages.floor_seq
             known.update(
                 StreamOffset(span.last_seq, span.last_ns) for span in spans if span.last_seq >= floor_seq
             )
@@ -116,7 +116,10 @@ class LedgerRecovery:
         async def continue_route(address: str) -> bool:
             usage = await self._continued(address, intact[address], generation)
             usages[address] = USAGE_RECORD.encode(usage)
-            return not usage.entries or await self._stream.entries(head.stream, address) >= usage.entries
+            return (
+                not usage.messages.entries
+                or await self._stream.entries(head.stream, address) >= usage.messages.entries
+            )
 
         addresses = list(intact)
         for start in range(0, len(addresses), AT_ONCE):
@@ -126,20 +129,20 @@ class LedgerRecovery:
 
     async def _continued(self, address: str, intact: RouteUsage, generation: str) -> RouteUsage:
         current, _, earlier = self._versions[address]
-        if current.floor_seq > intact.floor_seq:
+        if current.messages.floor_seq > intact.messages.floor_seq:
             # Keep what the broker has not removed, because the snapshot that replaces it may be lost.
             subject = self._stream.entries_subject(address)
             first = await self._stream.message(
-                self._head.stream, seq=max(1, intact.floor_seq), next_by_subj=subject
+                self._head.stream, seq=max(1, intact.messages.floor_seq), next_by_subj=subject
             )
-            floor_seq = min(current.floor_seq, self._intact_seq + 1)
+            floor_seq = min(current.messages.floor_seq, self._intact_seq + 1)
             intact.trim(floor_seq if first is None else min(floor_seq, first.seq))
             intact.refund()
             if self._ledger.routes[address].delivery == "latest":
                 # The outboxes may have values that only such a snapshot had.
                 intact.stored.writers.clear()
         # The broker may have lost its recent purges, so they are repeated.
-        for prefix, (first_seq, last_seq) in earlier.subjects.items():
-            known = intact.subjects.get(prefix, (first_seq, last_seq))
-            intact.subjects[prefix] = min(first_seq, known[0]), known[1]
+        for prefix, (first_seq, last_seq) in earlier.index.subjects.items():
+            known = intact.index.subjects.get(prefix, (first_seq, last_seq))
+            intact.index.subjects[prefix] = min(first_seq, known[0]), known[1]
         return current.continued_in(generation, intact)

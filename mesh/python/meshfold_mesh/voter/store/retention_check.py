@@ -45,7 +45,7 @@ def _warnings(ledgers: list[Ledger], now_ns: int) -> Iterator[tuple[str, str, st
         for ledger in ledgers
         for address in ledger.shortened
         if (record := ledger.routes.get(address)) is not None
-        and (held_s := ledger.usage(address).shortened_to_s(record.retention, now_ns)) is not None
+        and (held_s := ledger.usage(address).messages.shortened_to_s(record.retention, now_ns)) is not None
         and not is_compacted(address, record)
     )
     for held_s, address, retention in shortened[:WARNINGS_MAX]:

@@ -84,11 +84,11 @@ class RetirementGapFinder:
         usage = ledger.usage(address)
         parsed = Address.parse(address)
         tasks = self._catalog.task_producers.get((node.tag.hex(), parsed.tag), [])
-        last = usage.last_entries.get(node.tag)
-        if last is None or not (tasks or node.tag in usage.events_ns):
+        last = usage.writers.last_entries.get(node.tag)
+        if last is None or not (tasks or node.tag in usage.writers.events_ns):
             return None
         message = None
-        if usage.events_ns.get(node.tag) != last.time_ns:
+        if usage.writers.events_ns.get(node.tag) != last.time_ns:
             message = await managed.stream.message(ledger.head.stream, seq=last.seq)
         header = None if message is None else Header.parse(unpack(message.data)[-1])
         report = header if header is not None and header.schema_id == PROGRESS_SCHEMA else None
@@ -104,5 +104,5 @@ class RetirementGapFinder:
         elif tasks:
             return _End(parsed.short, last.time_ns, "results")
         else:
-            is_complete = is_confirmed or (report is not None and node.tag in usage.appenders)
+            is_complete = is_confirmed or (report is not None and node.tag in usage.writers.appenders)
         return _End(parsed.short, last.time_ns, "nothing" if is_complete else "events")

@@ -96,19 +96,19 @@ class RetirementWriter:
             usage = ledger.usage(address)
             if (parsed := Address.parse(address)).site is not None:
                 removed_ms = self._catalog.removed_ms(parsed.variant)
-                if removed_ms != usage.retired.get(WHOLE_SITE, (0, 0))[0]:
-                    usage.retired = {WHOLE_SITE: (removed_ms, 0)} if removed_ms else {}
+                if removed_ms != usage.writers.retired.get(WHOLE_SITE, (0, 0))[0]:
+                    usage.writers.retired = {WHOLE_SITE: (removed_ms, 0)} if removed_ms else {}
             else:
                 for writer in self._catalog.writers(address).values():
                     if self._trust.is_retired(identity := Identity.parse(writer.identity)):
                         retired_ms = (
                             self._revocations.revoked_ms(identity.node_pub) or self._me.clock.now_ms()
                         )
-                        usage.retired.setdefault(identity.tag, (retired_ms, 0))
+                        usage.writers.retired.setdefault(identity.tag, (retired_ms, 0))
                         for consumer in filter(None, self._groups(address, identity.tag).values()):
                             known = self._continued.setdefault(consumer, {})
                             known.setdefault(address, self._catalog.failover_producers(consumer, parsed))
-            if usage.retired:
+            if usage.writers.retired:
                 self._due_ms[address] = 0
             await asyncio.sleep(0)
 
@@ -125,7 +125,7 @@ class RetirementWriter:
                 continue
             known[address] = self._catalog.failover_producers(consumer, Address.parse(address))
             if not set(before) <= set(known[address]):
-                retired = ledger.usage(address).retired
+                retired = ledger.usage(address).writers.retired
                 tags = [tag for tag in retired if consumer in self._groups(address, tag).values()]
                 retired |= {tag: (retired[tag][0], 0) for tag in tags}
                 self._due_ms[address] = 0
@@ -153,7 +153,7 @@ class RetirementWriter:
 
     async def _store(self, ledger: Ledger, address: str, now_ms: int) -> int:
         """Store an entry for the writers that are due. Return when the next one is."""
-        retired = ledger.usage(address).retired
+        retired = ledger.usage(address).writers.retired
         if due := {tag: retired[tag][0] for tag, due_ms in _schedule(retired).items() if due_ms <= now_ms}:
             content = self._content(address, due, retired)
             encoded = RETIREMENTS.encode(content, self._me.format_level)
@@ -164,7 +164,7 @@ class RetirementWriter:
 
 
 def _schedule(retired: dict[bytes, tuple[int, int]]) -> dict[bytes, int]:
-    """Return when the next entry is due for each writer of `RouteUsage.retired` that gets one."""
+    """Return when the next entry is due for each retired writer that gets one."""
     newest_ms = max((retired_ms for retired_ms, _ in retired.values()), default=0)
     due_ms: dict[bytes, int] = {}
     for tag, (retired_ms, stored_ms) in retired.items():

@@ -26,13 +26,14 @@ from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.protocol.store import StreamOffset, TrimRequest
 from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.voter.store.counted_messages import SPANS_MAX
 from meshfold_mesh.voter.store.entry_sum import EntrySum
 from meshfold_mesh.voter.store.expiry_schedule import ExpirySchedule
 from meshfold_mesh.voter.store.purger import Purger
 from meshfold_mesh.voter.store.quotas import Charges
 from meshfold_mesh.voter.store.store_catalog import USAGE_RECORD, RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
-from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
+from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Header, Identity
 from meshfold_security.capacity import MESH_MEMBERS_MAX
 
@@ -89,10 +90,10 @@ class RouteUsages:
         self.shortened: set[str] = set()
         for address in routes:
             usage = self.of(address)
-            if usage.evicted[0]:
+            if usage.messages.evicted.stored_ns:
                 self.shortened.add(address)
             # An earlier leader may have stopped between saving and purging.
-            self.purger.add(address, usage, usage.floor_seq)
+            self.purger.add(address, usage, usage.messages.floor_seq)
             for node, size_bytes in usage.charges.items():
                 self.charges.charge(node, size_bytes)
 
@@ -102,9 +103,9 @@ class RouteUsages:
         charges = Counter[str]()
         for address in self._usages.keys() & self._routes.keys():
             usage = self._usages[address]
-            assert len(usage.spans) <= SPANS_MAX, f"{address} has too many spans"
-            size_bytes = sum(span.size_bytes for span in usage.spans)
-            assert size_bytes == usage.size_bytes, f"the size of {address} is not that of its spans"
+            assert len(usage.messages.spans) <= SPANS_MAX, f"{address} has too many spans"
+            size_bytes = sum(span.size_bytes for span in usage.messages.spans)
+            assert size_bytes == usage.messages.size_bytes, f"the size of {address} is not that of its spans"
             assert size_bytes == sum(usage.charges.values()), f"the charges for {address} are not its size"
             charges.update(usage.charges)
         for address, total in self.sums.items():
@@ -141,10 +142,10 @@ class RouteUsages:
         return self._names[tag]
 
     def add(self, address: str, tag: bytes, at: StreamOffset, size_bytes: int, events: int | None) -> None:
-        """Count a message of a route, and charge a writer for it. See `RouteUsage.add`."""
+        """Count a message of a route, and charge a writer for it. See `CountedMessages.add`."""
         usage = self.of(address)
         node = self.name_of(address, tag)
-        usage.add(at, size_bytes, events, self._routes[address].retention)
+        usage.messages.add(at, size_bytes, events, self._routes[address].retention)
         usage.charges[node] = usage.charges.get(node, 0) + size_bytes
         self.charge(address, node, size_bytes, is_entry=events is not None)
 
@@ -167,8 +168,8 @@ class RouteUsages:
         """Record the subject of a message, so that it is purged once it is below the floor."""
         usage = self.of(address)
         _, _, kind, token, _ = subject.split(".", 4)
-        usage.add_subject(kind, token, seq)
-        if seq < usage.floor_seq:
+        usage.index.add_subject(kind, token, seq)
+        if seq < usage.messages.floor_seq:
             self._unscheduled.add(address)
 
     def charged_to(self, nodes: set[str]) -> set[str]:
@@ -195,8 +196,8 @@ class RouteUsages:
     ) -> tuple[int, bytes] | None:
         """Return the last entry and the writer of the newest run that has expired now, if there is one."""
         usage = self.of(address)
-        expired = usage.expired_events
-        extents = usage.extents
+        expired = usage.expired.events
+        extents = usage.index.extents
         record = self._routes[address]
         has_expired_rows = bool(now_ns) and usage.expire_rows(record.retention, now_ns)
         if has_expired_rows:
@@ -210,26 +211,26 @@ class RouteUsages:
             self.schedule.mark_changed(address)
         elif now_ns:
             self.schedule.record(address, usage.deadline_ns(record.retention))
-        if usage.evicted[0]:
+        if usage.messages.evicted.stored_ns:
             self.shortened.add(address)
         if not has_expired:
             return None
-        usage.expired_before_link = {
-            site: usage.expired_before_link.get(site, expired)
+        usage.expired.before_link = {
+            site: usage.expired.before_link.get(site, expired)
             for site, patterns in sent_patterns().items()
             if selects(patterns, address)
         }
         self.charges.refund(usage.refund())
         self._unscheduled.add(address)
         ends = ((last, writer) for writer, ranges in extents.items() for _, last in ranges)
-        return max((end for end in ends if end[0] <= usage.expired_seq), default=None)
+        return max((end for end in ends if end[0] <= usage.expired.seq), default=None)
 
     def _due_with(self, addresses: set[str], now_ns: int) -> set[str]:
         """Return the routes that reach the same age limit as one of these, so that one purge serves all."""
 
         def is_due(address: str) -> bool:
             usage = self._usages.get(address)
-            return usage is not None and usage.is_due_by_age(self._routes[address].retention, now_ns)
+            return usage is not None and usage.messages.is_due_by_age(self._routes[address].retention, now_ns)
 
         ages = {self._routes[address].retention.age_s for address in filter(is_due, addresses)}
         due = filter(is_due, self.schedule.due(now_ns) if ages else ())
@@ -244,14 +245,14 @@ class RouteUsages:
             header = Header.parse(frame)
             last_seq = header.first_seq + header.n_events - 1
             if header.sender_tag == writer and events_in([frame]) and last_seq < 2**63:
-                usage.expired_run = ExpiredRun(writer + header.incarnation, last_seq, header.hlc)
+                usage.expired.run = ExpiredRun(writer + header.incarnation, last_seq, header.hlc)
 
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
         """Schedule the removal of the messages of a route before a number."""
         usage = self.of(address)
         usage.trim(before_seq)
         self.charges.refund(usage.refund())
-        usage.mark = max(usage.mark, mark)
+        usage.snapshots.mark = max(usage.snapshots.mark, mark)
         self._unscheduled.add(address)
         await self._save_floors([address])
 
@@ -261,19 +262,19 @@ class RouteUsages:
         Unless the route has a history or is a mirror, remove what it includes.
         """
         usage = self.of(address)
-        usage.snapshot_epochs = max(usage.snapshot_epochs, query.key_epochs)
+        usage.snapshots.key_epochs = max(usage.snapshots.key_epochs, query.key_epochs)
         if is_mirror(address):
-            usage.replaced_seq = max(usage.replaced_seq, query.before_seq - 1)
+            usage.snapshots.replaced_seq = max(usage.snapshots.replaced_seq, query.before_seq - 1)
         elif self._routes[address].delivery != HISTORY_AND_LATEST:
             return await self.trim(address, query.before_seq)
-        elif query.before_seq - 1 > usage.compacted.seq:
-            usage.compacted = StreamOffset(query.before_seq - 1, query.stored_ns)
+        elif query.before_seq - 1 > usage.snapshots.compacted.seq:
+            usage.snapshots.compacted = StreamOffset(query.before_seq - 1, query.stored_ns)
         self._unscheduled.add(address)
         await self.expire({address}, 0)
 
     async def _save_floors(self, addresses: list[str]) -> None:
         """Save the floors, and schedule their purges together, so that one request can serve them all."""
-        floors = {address: self.of(address).floor_seq for address in addresses}
+        floors = {address: self.of(address).messages.floor_seq for address in addresses}
         await self._save(addresses)
         for address, floor_seq in floors.items():
             self.purger.add(address, self.of(address), floor_seq)

@@ -43,10 +43,10 @@ class _ExpectedEntries:
 
     def __init__(self, usage: RouteUsage) -> None:
         self._usage = usage
-        self._ends = [span.last_seq for span in usage.spans]
-        self._starts = [usage.floor_seq, *(end + 1 for end in self._ends[:-1])]
-        self._unread = [span.entries for span in usage.spans]
-        self.last_seq = usage.newest.seq
+        self._ends = [span.last_seq for span in usage.messages.spans]
+        self._starts = [usage.messages.floor_seq, *(end + 1 for end in self._ends[:-1])]
+        self._unread = [span.entries for span in usage.messages.spans]
+        self.last_seq = usage.messages.newest.seq
 
     def count(self, seq: int) -> None:
         if self._starts[0] <= seq <= self._ends[-1]:
@@ -56,7 +56,7 @@ class _ExpectedEntries:
     def is_complete(self) -> bool:
         # Spans below the floor were removed meanwhile.
         spans = zip(self._starts, self._unread, strict=True)
-        return all(unread <= 0 or start < self._usage.floor_seq for start, unread in spans)
+        return all(unread <= 0 or start < self._usage.messages.floor_seq for start, unread in spans)
 
 
 class Scrubber:
@@ -107,7 +107,7 @@ class Scrubber:
         by_subject = {
             self._stream.entries_subject(address): _ExpectedEntries(usage)
             for address in addresses
-            if (usage := ledger.usage(address)).entries
+            if (usage := ledger.usage(address)).messages.entries
         }
         last_seq = max((expected.last_seq for expected in by_subject.values()), default=0)
         reader = self._reader(ledger, list(by_subject) if len(by_subject) <= FILTERS_MAX else [])

@@ -112,7 +112,7 @@ class StatementWriter:
         if last is not None and last.digest == digest:
             # Only snapshots remove the entries of a `latest` route, so repeats would fill a quiet one.
             is_old = has_history and not 0 <= now_ms - last.stored_ms < DAY_MS
-            if not (is_repeated and (is_old or last.seq < usage.floor_seq)):
+            if not (is_repeated and (is_old or last.seq < usage.messages.floor_seq)):
                 return False
         seq = await self._entries.store(ledger, address, STATEMENT_SEQ, content)
         # The usage is saved when the entry has been counted.

@@ -27,7 +27,9 @@ import msgspec
 from meshfold_consensus.key_value_store import Index, KeyValueStore
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.model.address import Address
+from meshfold_core.model.route import LAZY_BYTES_MAX
 from meshfold_core.record_codec import Codec, EarlierShape, VersionedCodec
+from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import OUTPUTS_MAX, ConsumerKind, TaskProgress
@@ -45,8 +47,8 @@ from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.member_registry import EXPECTED, NOTHING_UNSENT
 from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.state.rules_log import RULES_KEY, RulesLog
-from meshfold_mesh.voter.store.route_of_level_3 import RouteOfLevel3
 from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_mesh.voter.store.usage_of_level_3 import UsageOfLevel3
 from meshfold_security import Grant, Identity, PolicyRecord
 from meshfold_security.grant_store import Policy
 
@@ -77,7 +79,12 @@ PREFIX: Final = "durable/"
 #: The `delivery` of a route that is not stored.
 LIVE: Final = "live"
 WRITER_RECORD: Final = Codec("control.writer", Writer)
-USAGE_RECORD: Final = Codec("control.route_usage", RouteUsage)
+USAGE_RECORD: Final = Codec(
+    "control.route_usage",
+    RouteUsage,
+    since=4,
+    earlier=[EarlierShape(3, UsageOfLevel3, UsageOfLevel3.upgraded)],
+)
 #: Beyond this number, the oldest tombstones are removed.
 TOMBSTONES_MAX: Final = 16_384
 _WRITERS_BY_TAG: Final = Index(f"{PREFIX}writer/", lambda key, _: [key.rpartition("/")[2]])
@@ -145,8 +152,8 @@ _HEAD: Final = Codec(
 )
 
 
-class RouteRecord(msgspec.Struct, frozen=True):
-    """The declaration of a route. A live route has no secret, and its retention has no effect."""
+class _RouteOfLevel3(msgspec.Struct, frozen=True):
+    """The fields that `RouteRecord` has had since level 3."""
 
     delivery: str
     retention: Retention
@@ -173,6 +180,11 @@ class RouteRecord(msgspec.Struct, frozen=True):
     has_one_writer: bool = False
     #: for a mirror: the retention of the route at its own site
     home_retention: Retention | None = None
+
+
+class RouteRecord(_RouteOfLevel3, frozen=True):
+    """The declaration of a route. A live route has no secret, and its retention has no effect."""
+
     #: a mirror has the maximum, because only the voters of its own site know the declared one
     lazy_bytes: int | None = None
 
@@ -187,11 +199,17 @@ class RouteRecord(msgspec.Struct, frozen=True):
         return _DESCRIPTOR.decode(self.outline or self.schemas[-1])
 
 
+def _with_lazy_bytes(old: _RouteOfLevel3) -> RouteRecord:
+    """Allow lazy payloads, as level 3 did, unless the values are smaller than a reference to one.
+
+    The next declaration of a writer that may change the record replaces that.
+    """
+    is_scalar = parse_description(old.outline or old.schemas[-1])["kind"] in ("float", "int", "bool")
+    return RouteRecord(**msgspec.structs.asdict(old), lazy_bytes=None if is_scalar else LAZY_BYTES_MAX)
+
+
 ROUTE_RECORD: Final = Codec(
-    "control.route",
-    RouteRecord,
-    since=4,
-    earlier=[EarlierShape(3, RouteOfLevel3, lambda old: RouteRecord(*old.upgraded_fields()))],
+    "control.route", RouteRecord, since=4, earlier=[EarlierShape(3, _RouteOfLevel3, _with_lazy_bytes)]
 )
 
 

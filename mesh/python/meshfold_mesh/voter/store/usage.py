@@ -1,7 +1,12 @@
-"""A route's usage of the stream, and which part of it exceeds its retention.
+"""What the voters know about the messages of one route, so that they need not read the stream again.
 
-Messages are counted in spans of about 1/32 of a limit each. Only whole spans are removed, which keeps the
-record small. Routes with the same age limit end their spans at the same times, and so expire together.
+All routes share a stream, so the broker cannot apply the retention of one route, or say that it has lost its
+events. Suppose that a meter stores message 70 with ten events. The ledger adds it to `messages`, notes its
+place in `index` and its label in `writers`, and charges its size to the meter. When the message exceeds the
+retention, `expire` moves the ten events to `expired`, from which a reader learns what it has missed.
+
+If the broker loses data, the numbers of its messages mean nothing any more, and a new *generation* counts the
+stream again. `RouteUsage.continued_in` shows what the new generation keeps.
 """
 
 from __future__ import annotations
@@ -9,20 +14,19 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple, get_args
 
-import msgspec
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from meshfold_mesh.durable.entry import ANY_SCHEMA, EntryRows
 from meshfold_mesh.durable.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.store import ExpiredWriter, IndexPart, Retention, StreamOffset
+from meshfold_mesh.voter.store.counted_messages import CountedMessages, Span
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 from meshfold_mesh.voter.store.stored_rows import StoredRows
 
 __all__ = ("RouteUsage", "StoredStatement")
 
-#: Spans into which each limit is divided.
-PARTS: Final = 32
-SPANS_MAX: Final = 4 * PARTS
 #: The extents that the writers of a route share. Each writer has at least one.
 EXTENTS_MAX: Final = 32
 #: The schema tags that are told apart. Further ones count as `ANY_SCHEMA`.
@@ -32,19 +36,134 @@ PREVIOUS_RUNS_MAX: Final = 256
 _INDEX_PARTS: Final = get_args(IndexPart)
 
 
-class _Span(msgspec.Struct, array_like=True):
-    first_ns: int
-    first_seq: int
-    last_ns: int = 0
-    last_seq: int = 0
-    #: the number of its last entry; the other messages are payloads and index summaries
-    entry_seq: int = 0
-    entries: int = 0
+class _MessageIndex(Struct, array_like=True):
+    """Where the messages are in the stream, so that neither a reader nor a purge scans all of it."""
+
+    #: by writer, with the most recent one last: ranges that contain all its retained entries
+    extents: dict[bytes, list[SeqRange]] = {}
+    #: by the two tokens of a subject before the address: a range that contains its unpurged messages
+    subjects: dict[str, SeqRange] = {}
+    #: by schema tag: the last entry that has it
+    schemas: dict[bytes, int] = {}
+
+    def add_extent(self, writer: bytes, seq: int, *, is_new_run: bool) -> None:
+        """Record the position of an entry."""
+        extents = self.extents
+        if extents and next(reversed(extents)) == writer and not is_new_run:
+            extents[writer][-1] = extents[writer][-1][0], seq
+        else:
+            ranges = union([*extents.pop(writer, ()), (seq, seq)])
+            extents[writer] = coalesce(ranges, max(1, EXTENTS_MAX // (len(extents) + 1)))
+
+    def add_schema(self, tag: bytes, seq: int, floor_seq: int) -> None:
+        """Record the schema tag of an entry. Tags below the floor make room for it."""
+        if tag not in self.schemas:
+            self.schemas = {known: last for known, last in self.schemas.items() if last >= floor_seq}
+            if len(self.schemas) >= SCHEMA_TAGS_MAX:
+                tag = ANY_SCHEMA
+        self.schemas[tag] = seq
+
+    def add_subject(self, kind: str, token: str, seq: int) -> None:
+        """Record the subject of a message. Chunks of lazy payloads each have one, so they get a wildcard."""
+        prefix = "sp.*" if kind == "sp" and token not in _INDEX_PARTS else f"{kind}.{token}"
+        first, last = self.subjects.get(prefix, (seq, seq))
+        self.subjects[prefix] = min(first, seq), max(last, seq)
+
+    def subjects_below(self, seq: int) -> list[str]:
+        """Return the subjects to purge up to a number. Entries come first, so none outlasts its payload."""
+        return sorted(prefix for prefix, (first, _) in self.subjects.items() if first < seq)
+
+    def record_purge(self, prefix: str, before_seq: int) -> None:
+        """Record that the messages of one of `subjects` before a number were removed."""
+        _, last = self.subjects.pop(prefix)
+        if last >= before_seq:
+            self.subjects[prefix] = before_seq, last
+
+
+class _WriterHistory(Struct, array_like=True):
+    """What each writer has stored last, by its tag. It stays when the writer's entries expire."""
+
+    #: By class of subject + tag: (run, number) of the last label. A message without a higher one is a copy
+    labels: dict[bytes, tuple[int, int]] = {}
+    #: (run, number, time of storage) of the last entry that earlier generations have counted
+    earlier_labels: dict[bytes, tuple[int, int, int]] = {}
+    last_entries: dict[bytes, StreamOffset] = {}
+    #: when its last events were stored for the first time, even if they are lost
+    events_ns: dict[bytes, int] = {}
+    #: see `DeclareResponse.previous_run`
+    previous_runs: dict[bytes, tuple[int, int]] = {}
+    #: when it was retired, and when that was last stored in this generation, in ms
+    retired: dict[bytes, tuple[int, int]] = {}
+    #: the writers that have used `node.bridge.append`, whose events no outbox can send again
+    appenders: list[bytes] = []
+
+    def replayed_after_ns(self, writer: bytes) -> float:
+        """Return after which time an entry with a writer's current label cannot be the original one."""
+        earlier = self.earlier_labels.get(writer)
+        is_old = earlier is not None and self.labels.get(b"s" + writer, (0, 0)) <= earlier[:2]
+        return earlier[2] if earlier and is_old else math.inf
+
+    def continued(self, intact: _WriterHistory, extents: dict[bytes, list[SeqRange]]) -> _WriterHistory:
+        """See `RouteUsage.continued_in`. Counting will not find the writers that have no extents."""
+        last_labels = {
+            tag: max((*label, last.time_ns), self.earlier_labels.get(tag, (0, 0, 0)))
+            for tag, last in self.last_entries.items()
+            if (label := self.labels.get(b"s" + tag))
+        }
+        expired = {tag: last for tag, last in self.last_entries.items() if tag not in extents}
+        return replace(
+            self,
+            labels=intact.labels,
+            earlier_labels=self.earlier_labels | last_labels,
+            last_entries=intact.last_entries | expired,
+            previous_runs=intact.previous_runs,
+            retired={tag: (retired_ms, 0) for tag, (retired_ms, _) in self.retired.items()},
+        )
+
+
+class _Expired(Struct, array_like=True):
+    """What this generation has removed. `RouteState` passes it to readers, which report it as a gap."""
+
+    #: the last entry, which is below the floor
+    seq: int = 0
     events: int = 0
-    size_bytes: int = 0
-    closed: bool = False
-    #: whether it was counted under a larger size limit, so that it may fill most of the current one
-    coarse: bool = False
+    #: when the newest removed events of any generation had been stored, at the latest
+    stored_ns: int = 0
+    #: whether `events` omits events that have expired in an earlier generation, or while they were lost
+    has_uncounted: bool = False
+    #: By linked site: `events` when the rules began to send it the route. The next expiry adds the site
+    before_link: dict[str, int] = {}
+    run: ExpiredRun | None = None
+
+
+class _Snapshots(Struct, array_like=True):
+    """What the snapshots of a route with latest values, or of a changelog, have replaced."""
+
+    #: see `RouteState.compacted`
+    compacted: StreamOffset = StreamOffset()
+    #: Takes the place of `compacted` in a mirror. Readers must not skip to it, because earlier entries may
+    #: have values of an earlier mesh with the same site name
+    replaced_seq: int = 0
+    #: no latest value needs a key of earlier epochs
+    key_epochs: tuple[int, ...] = ()
+    #: see `RouteState.mark`
+    mark: int = 0
+
+    @property
+    def last_seq(self) -> int:
+        """The last entry that no latest value needs."""
+        return max(self.compacted.seq, self.replaced_seq)
+
+
+class _Mirror(Struct, array_like=True):
+    """Stands in for the rows and the writers in the copy of another site's route, which has neither."""
+
+    #: the events that it had before the broker lost data; 0 once its link has begun to refill it
+    expected_events: int = 0
+    #: the offline writers that the newest statement of its site names, each with the time since when
+    offline_writers: list[tuple[ExpiredWriter, int]] = []
+    #: the timestamp of that statement
+    offline_writers_hlc: int = 0
 
 
 class StoredStatement(NamedTuple):
@@ -55,87 +174,22 @@ class StoredStatement(NamedTuple):
     stored_ms: int
 
 
-class RouteUsage(msgspec.Struct):
-    """The messages of one route in one generation of the stream."""
+class RouteUsage(Struct):
+    """One route in one generation of the stream. Its methods keep the parts consistent with each other."""
 
     generation: str
-    spans: list[_Span] = []
-    size_bytes: int = 0
-    #: the last message that was counted, and the last entry
-    last_seq: int = 0
-    newest: StreamOffset = StreamOffset()
-    #: messages before this number are to be removed
-    floor_seq: int = 0
-    #: the last entry among them
-    expired_seq: int = 0
-    #: the events in them
-    expired_events: int = 0
-    #: see `RouteState.has_uncounted_expiry`
-    has_uncounted_expiry: bool = False
-    #: By linked site: `expired_events` when the rules began to send it the route. The next expiry adds it
-    expired_before_link: dict[str, int] = {}
-    #: (run, number) of the last label, by class of subject + writer
-    labels: dict[bytes, tuple[int, int]] = {}
-    #: by writer: (run, number, time of storage) of the last entry that earlier generations have counted
-    earlier_labels: dict[bytes, tuple[int, int, int]] = {}
-    #: see `RouteState.mark`; the next generation begins with it
-    mark: int = 0
-    #: `size_bytes` by the name of the writer. Removed bytes are taken from all in proportion,
-    #: so that the record stays small
+    messages: CountedMessages = field(default_factory=CountedMessages)
+    index: _MessageIndex = field(default_factory=_MessageIndex)
+    writers: _WriterHistory = field(default_factory=_WriterHistory)
+    #: by the name of the writer. After `refund`, their sum is the size of `messages`
     charges: dict[str, int] = {}
-    #: by writer, with the most recent one last: ranges that contain all its entries. See `RouteLayout`
-    extents: dict[bytes, list[SeqRange]] = {}
-    #: when the newest message that only the size limit has removed was stored, and that limit
-    evicted: tuple[int, int] = (0, 0)
-    expired_run: ExpiredRun | None = None
-    #: by schema tag: the last entry that has it
-    schemas: dict[bytes, int] = {}
-    #: the next generation begins with it
-    recorded: RecordedRows = msgspec.field(default_factory=RecordedRows)
-    stored: StoredRows = msgspec.field(default_factory=StoredRows)
-    #: the last entry with events. Later ones have only progress reports or snapshots
-    last_events: StreamOffset = StreamOffset()
-    #: the entries with events before and after the last run of entries without any
-    pause: tuple[int, StreamOffset] = (0, StreamOffset())
-    #: when the newest events that were removed had been stored, at the latest
-    expired_ns: int = 0
-    #: `events` before the broker lost data, until the route is declared again. Only used for a mirror, which
-    #: has no `recorded` rows
-    expected_events: int = 0
-    #: by the two tokens of a subject before the address: a range that contains its unpurged messages
-    subjects: dict[str, SeqRange] = {}
-    #: by writer, even if the entry has expired
-    last_entries: dict[bytes, StreamOffset] = {}
-    #: by writer: when it was retired, and when that was last stored in this generation, in ms
-    retired: dict[bytes, tuple[int, int]] = {}
-    #: by writer: see `DeclareResponse.previous_run`
-    previous_runs: dict[bytes, tuple[int, int]] = {}
-    #: the writers that have used `node.bridge.append`
-    appenders: list[bytes] = []
-    #: see `RouteState.compacted`
-    compacted: StreamOffset = StreamOffset()
-    #: no latest value needs a key of earlier epochs; the next generation begins with it
-    snapshot_epochs: tuple[int, ...] = ()
-    #: by writer: when its last events were stored for the first time, even if they have expired or are lost
-    events_ns: dict[bytes, int] = {}
+    expired: _Expired = field(default_factory=_Expired)
+    #: the rows of outboxes that any generation has had, and those that this one has
+    recorded: RecordedRows = field(default_factory=RecordedRows)
+    stored: StoredRows = field(default_factory=StoredRows)
+    snapshots: _Snapshots = field(default_factory=_Snapshots)
+    mirror: _Mirror = field(default_factory=_Mirror)
     statement: StoredStatement | None = None
-    #: For a mirror: the offline writers that the newest statement of its site names, each with the time since
-    #: which it is named; and the timestamp of that statement.
-    offline_writers: list[tuple[ExpiredWriter, int]] = []
-    offline_writers_hlc: int = 0
-    #: Takes the place of `compacted` in a mirror. Readers must not skip to it, because earlier entries may
-    #: have values of an earlier mesh with the same site name
-    replaced_seq: int = 0
-
-    @property
-    def lacks_expected(self) -> bool:
-        """Whether this generation has had fewer events than `expected_events`."""
-        return self.expected_events > 0 and self.expired_events + self.events < self.expected_events
-
-    @property
-    def highest_seq(self) -> int:
-        """The last message on which this usage relies. A trim can be ahead of the counted ones."""
-        return max(self.last_seq, self.floor_seq, self.compacted.seq, self.replaced_seq)
 
     def continued_in(self, generation: str, intact: RouteUsage | None = None) -> RouteUsage:
         """Return the usage with which a later generation begins. The old ones must not be used afterwards.
@@ -143,94 +197,41 @@ class RouteUsage(msgspec.Struct):
         :param intact: this usage or an earlier version, if the stream still has all its messages. The result
             is then as if the new generation had counted them
         """
+        # 1. Whatever names a message by its number comes from `intact`, which is empty if none is.
         intact = intact or RouteUsage(generation)
-        self.recorded.begin_generation(intact.recorded, (intact.floor_seq, intact.last_seq))
-        coarse_seq = max((span.last_seq for span in self.spans if span.coarse), default=0)
-        for span in intact.spans:
+        messages = intact.messages
+        coarse_seq = max((span.last_seq for span in self.messages.spans if span.coarse), default=0)
+        for span in messages.spans:
             span.coarse |= span.last_seq <= coarse_seq
-        # The writers store their events again, with the schemas that those have.
+        # 2. All other rows are missing, until the writers store them again with the schemas that they have.
+        self.recorded.begin_generation(intact.recorded, (messages.floor_seq, messages.last_seq))
         schemas = {
-            tag: max(1, intact.floor_seq, intact.schemas.get(tag, 0))
+            tag: max(1, messages.floor_seq, intact.index.schemas.get(tag, 0))
             for usage in (intact, self)
-            for tag, seq in usage.schemas.items()
-            if seq >= usage.floor_seq
+            for tag, seq in usage.index.schemas.items()
+            if seq >= usage.messages.floor_seq
         }
-        expired_writers = {tag: last for tag, last in self.last_entries.items() if tag not in self.extents}
-        labels = {
-            tag: max((*label, last.time_ns), self.earlier_labels.get(tag, (0, 0, 0)))
-            for tag, last in self.last_entries.items()
-            if (label := self.labels.get(b"s" + tag))
-        }
-        return msgspec.structs.replace(
-            intact,
-            earlier_labels=self.earlier_labels | labels,
-            generation=generation,
-            expired_seq=0,
-            expired_events=0,
-            has_uncounted_expiry=self.expired_ns > 0,
-            expired_before_link={},
-            expired_run=None,
-            statement=None,
-            mark=self.mark,
-            schemas=schemas,
+        expected_events = max(self.messages.events, self.mirror.expected_events - self.expired.events)
+        # 3. What counting cannot find again comes from this usage.
+        return RouteUsage(
+            generation,
+            messages,
+            index=replace(intact.index, schemas=schemas),
+            writers=self.writers.continued(intact.writers, self.index.extents),
+            charges=intact.charges,
+            expired=_Expired(stored_ns=self.expired.stored_ns, has_uncounted=self.expired.stored_ns > 0),
             recorded=self.recorded,
             stored=StoredRows(intact.stored.writers, self.stored.reused_ms),
-            appenders=self.appenders,
-            snapshot_epochs=self.snapshot_epochs,
-            last_entries=intact.last_entries | expired_writers,
-            retired={tag: (retired_ms, 0) for tag, (retired_ms, _) in self.retired.items()},
-            expired_ns=self.expired_ns,
-            events_ns=self.events_ns,
-            offline_writers=self.offline_writers,
-            offline_writers_hlc=self.offline_writers_hlc,
-            expected_events=max(self.events, self.expected_events - self.expired_events),
+            snapshots=replace(
+                intact.snapshots, key_epochs=self.snapshots.key_epochs, mark=self.snapshots.mark
+            ),
+            mirror=replace(self.mirror, expected_events=expected_events),
         )
 
-    def end_run(self, writer: bytes, run: int) -> None:
-        """Record the last run of a writer, before the first message of its next one is counted."""
-        self.previous_runs.pop(writer, None)
-        self.previous_runs[writer] = run, self.recorded.last_row(writer)[1]
-        if len(self.previous_runs) > PREVIOUS_RUNS_MAX:
-            del self.previous_runs[next(iter(self.previous_runs))]
-
-    def add_subject(self, kind: str, token: str, seq: int) -> None:
-        """Record the subject of a message. Chunks of lazy payloads each have one, so they get a wildcard."""
-        prefix = f"{kind}.{token}"
-        if kind == "sp" and token not in _INDEX_PARTS:
-            prefix = f"{kind}.*"
-        first, last = self.subjects.get(prefix, (seq, seq))
-        self.subjects[prefix] = min(first, seq), max(last, seq)
-
-    def subjects_below(self, seq: int) -> list[str]:
-        """Return the keys of `subjects` that may have messages before a number.
-
-        Entries come first, so that none of them outlasts its payload.
-        """
-        return sorted(prefix for prefix, (first, _) in self.subjects.items() if first < seq)
-
-    def record_purge(self, prefix: str, before_seq: int) -> None:
-        """Record that the messages of one of `subjects` before a number were removed."""
-        _, last = self.subjects.pop(prefix)
-        if last >= before_seq:
-            self.subjects[prefix] = before_seq, last
-
-    def add_schema(self, tag: bytes, seq: int) -> None:
-        """Record the schema tag of an entry."""
-        if tag not in self.schemas:
-            self.schemas = {known: last for known, last in self.schemas.items() if last >= self.floor_seq}
-            if len(self.schemas) >= SCHEMA_TAGS_MAX:
-                tag = ANY_SCHEMA
-        self.schemas[tag] = seq
-
-    def resumed_ns(self, seq: int) -> int | None:
-        """Return when the first events after an entry were stored, if that is in the last `pause`."""
-        before_seq, resumed = self.pause
-        return resumed.time_ns if before_seq <= seq < resumed.seq else None
-
-    def uses_schema(self, schema_id: bytes) -> bool:
-        """Return whether a stored entry may have events of a schema."""
-        tags = (schema_id[: len(ANY_SCHEMA)], ANY_SCHEMA)
-        return any(self.schemas.get(tag, -1) >= self.floor_seq for tag in tags)
+    @property
+    def highest_seq(self) -> int:
+        """The last message on which this usage relies. A trim can be ahead of the counted ones."""
+        return max(self.messages.last_seq, self.messages.floor_seq, self.snapshots.last_seq)
 
     @property
     def lost_events(self) -> int:
@@ -238,31 +239,74 @@ class RouteUsage(msgspec.Struct):
         return min(sum(self.recorded.lost_events().values()), 2**62)
 
     @property
-    def _span_seq(self) -> int:
-        return self.spans[-2].last_seq if len(self.spans) > 1 else self.floor_seq - 1
+    def lacks_expected(self) -> bool:
+        """Whether a mirror has had fewer events in this generation than before the loss."""
+        return self.expired.events + self.messages.events < self.mirror.expected_events
+
+    def uses_schema(self, schema_id: bytes) -> bool:
+        """Return whether a stored entry may have events of a schema."""
+        tags = (schema_id[: len(ANY_SCHEMA)], ANY_SCHEMA)
+        return any(self.index.schemas.get(tag, -1) >= self.messages.floor_seq for tag in tags)
+
+    # Counting
+
+    def end_run(self, writer: bytes, run: int) -> None:
+        """Record the last run of a writer, before the first message of its next one is counted."""
+        runs = self.writers.previous_runs
+        runs.pop(writer, None)
+        runs[writer] = run, self.recorded.last_row(writer)[1]
+        if len(runs) > PREVIOUS_RUNS_MAX:
+            del runs[next(iter(runs))]
+
+    def record_rows(self, writer: bytes, rows: EntryRows, *, is_latest: bool) -> None:
+        """Record the rows of the entry that was counted last."""
+        entry = self.messages.newest
+        # Another writer could replay a lost label with a false body, to prevent the refill.
+        if entry.time_ns <= self.writers.replayed_after_ns(writer):
+            self.stored.add(writer, rows, entry.seq)
+        if rows.part == rows.last_part:
+            self.recorded.add(writer, rows, entry, span_seq=self.messages.completed_seq)
+            if is_latest:
+                self.recorded.keep_newest()
 
     def row_step_ms(self, writer: bytes, rows: EntryRows) -> int | None:
         """See `RecordedRows.step_ms`. It is also None unless `StoredRows.ends_with` them."""
         if not self.stored.ends_with(writer, rows):
             return None
-        return self.recorded.step_ms(writer, rows, span_seq=self._span_seq)
+        return self.recorded.step_ms(writer, rows, span_seq=self.messages.completed_seq)
 
-    def replayed_after_ns(self, writer: bytes) -> float:
-        """Return after which time an entry with a writer's current label cannot be the original one."""
-        earlier = self.earlier_labels.get(writer)
-        is_old = earlier is not None and self.labels.get(b"s" + writer, (0, 0)) <= earlier[:2]
-        return earlier[2] if earlier and is_old else math.inf
+    # Removing
 
-    def record_rows(self, writer: bytes, rows: EntryRows, *, is_latest: bool) -> None:
-        """Record the rows of the entry that was counted last."""
-        # Another writer could replay a lost label with a false body, to prevent the refill.
-        if self.newest.time_ns <= self.replayed_after_ns(writer):
-            self.stored.add(writer, rows, self.newest.seq)
-        if rows.part != rows.last_part:
-            return
-        self.recorded.add(writer, rows, self.newest, span_seq=self._span_seq)
-        if is_latest:
-            self.recorded.keep_newest()
+    def expire(self, retention: Retention, now_ns: int, *, keeps_latest: bool = False) -> bool:
+        """Raise the floor above the spans that are beyond the retention. Return whether it has risen.
+
+        :param keeps_latest: whether the entries that no snapshot has replaced stay in any case
+        """
+        before_seq = self.messages.floor_seq
+        last_entry_seq = self.snapshots.last_seq if keeps_latest else math.inf
+        for span in self.messages.expire(retention, now_ns, last_entry_seq):
+            self._forget(span)
+        if has_risen := self.messages.floor_seq != before_seq:
+            self.recorded.remove_below(self.messages.floor_seq)
+        return has_risen
+
+    def trim(self, before_seq: int) -> None:
+        """Raise the floor to a number, regardless of the retention."""
+        for span in self.messages.trim(before_seq):
+            self._forget(span)
+
+    def _forget(self, span: Span) -> None:
+        """Apply the removal of a span to the other parts."""
+        self.expired.seq = max(self.expired.seq, span.entry_seq)
+        self.expired.events += span.events
+        if span.events:
+            self.expired.stored_ns = max(self.expired.stored_ns, span.last_ns)
+        self.stored.remove_below(span.last_seq + 1)
+        self.index.extents = {
+            writer: kept
+            for writer, ranges in self.index.extents.items()
+            if (kept := difference(ranges, [(0, span.last_seq)]))
+        }
 
     def expire_rows(self, retention: Retention, now_ns: int) -> bool:
         """Forget the recorded rows that no outbox has to keep any more. Return whether there were any."""
@@ -272,68 +316,23 @@ class RouteUsage(msgspec.Struct):
                 del self.stored.reused_ms[writer]
         lost_ns = self.recorded.expire(before_ns, retention.events)
         if lost_ns:
-            self.expired_ns = max(self.expired_ns, lost_ns)
-            self.has_uncounted_expiry = True
+            self.expired.stored_ns = max(self.expired.stored_ns, lost_ns)
+            self.expired.has_uncounted = True
         return lost_ns is not None
 
-    def known_extents(self) -> dict[bytes, list[SeqRange]]:
-        """Return the extents. Entries that were counted without them belong to an unknown writer."""
-        return self.extents or ({b"": [(1, self.newest.seq)]} if self.entries else {})
-
-    def add_extent(self, writer: bytes, seq: int, *, is_new_run: bool) -> None:
-        """Record the position of an entry. Call it before `add`."""
-        extents = self.extents = self.known_extents()
-        if extents and next(reversed(extents)) == writer and not is_new_run:
-            extents[writer][-1] = extents[writer][-1][0], seq
-        else:
-            ranges = union([*extents.pop(writer, ()), (seq, seq)])
-            extents[writer] = coalesce(ranges, max(1, EXTENTS_MAX // (len(extents) + 1)))
-
-    @property
-    def events(self) -> int:
-        """The events that are stored."""
-        return sum(span.events for span in self.spans)
-
-    @property
-    def entries(self) -> int:
-        """The entries that the stream must have at least."""
-        return sum(span.entries for span in self.spans)
-
-    @property
-    def limited_bytes(self) -> int:
-        """The bytes that count against the size limit.
-
-        A coarse span is retained until later spans fill it.
-        """
-        return self.size_bytes - (self.spans[0].size_bytes if self.spans and self.spans[0].coarse else 0)
-
-    def excess_bytes(self, retention: Retention) -> int:
-        """Return by how much the route exceeds 9/8 of its size limit, beyond which expiry must not wait."""
-        return self.limited_bytes - retention.size_bytes * 9 // 8
-
-    def room(self, retention: Retention) -> tuple[int, float, float]:
-        """Return the bytes and events that fit into the last span without `excess_bytes`, and its end."""
-        span = self.spans[-1]
-        span_bytes = 0 if span.closed else retention.size_bytes // PARTS - span.size_bytes
-        return (
-            min(span_bytes, -self.excess_bytes(retention)),
-            math.inf if retention.events is None else retention.events // PARTS - span.events,
-            _expiry_ns(span.first_ns, retention) - int((retention.age_s or 0) * 1e9),
-        )
-
-    def mark_coarse(self) -> None:
-        """Mark the current spans as coarse. Call this before lowering the size limit."""
-        for span in self.spans:
-            span.closed = True
-            span.coarse = True
+    def deadline_ns(self, retention: Retention) -> float:
+        """Return the time until which neither `expire` nor `expire_rows` removes anything for its age."""
+        if retention.age_s is None:
+            return math.inf
+        return min(self.messages.deadline_ns(retention), self.recorded.oldest_ns + int(retention.age_s * 1e9))
 
     def refund(self) -> dict[str, int]:
-        """Lower the charges by what was removed since the last call.
+        """Lower the charges by what was removed since the last call. Return what each writer gets back.
 
-        Return how much each writer gets back.
+        A span does not say whose bytes it has, so they are taken from all writers in proportion.
         """
         charged_bytes = sum(self.charges.values())
-        removed_bytes = charged_bytes - self.size_bytes
+        removed_bytes = charged_bytes - self.messages.size_bytes
         refunds: dict[str, int] = {}
         for writer, size_bytes in self.charges.items():
             refunds[writer] = removed_bytes * size_bytes // charged_bytes
@@ -343,123 +342,12 @@ class RouteUsage(msgspec.Struct):
         self.charges = {writer: size_bytes for writer, size_bytes in left if size_bytes}
         return refunds
 
-    def add(
-        self, at: StreamOffset, size_bytes: int, events: int | None, retention: Retention, *, entries: int = 1
-    ) -> None:
-        """Count a message, or the sum of several entries up to `at`. Only entries have `events`."""
-        if not self.spans or (
-            len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
-        ):
-            self.spans.append(_Span(at.time_ns, at.seq))
-        span = self.spans[-1]
-        span.last_ns = max(span.last_ns, at.time_ns)
-        span.last_seq = self.last_seq = at.seq
-        span.size_bytes += size_bytes
-        self.size_bytes += size_bytes
-        if events is not None:
-            if events and self.last_events != self.newest:
-                self.pause = self.last_events.seq, at
-            if events:
-                self.last_events = at
-            span.entry_seq = at.seq
-            self.newest = at
-            span.entries += entries
-            span.events += events
-
-    def include_earlier(self, seq: int) -> None:
-        """Record an earlier message that is retained for as long as the one that was counted last."""
-        for span in self.spans:
-            span.first_seq = min(span.first_seq, seq)
-
     def first_retained_seq(self, saved_floor_seq: int) -> int | None:
         """Return a number before which the stream needs no message of the route; None if it needs none.
 
         :param saved_floor_seq: a floor that the control log has. Expired messages above it must still stay
         """
-        if saved_floor_seq < self.floor_seq and self.subjects_below(self.floor_seq):
+        messages = self.messages
+        if saved_floor_seq < messages.floor_seq and self.index.subjects_below(messages.floor_seq):
             return saved_floor_seq
-        return max(self.floor_seq, self.spans[0].first_seq) if self.spans else None
-
-    def deadline_ns(self, retention: Retention) -> float:
-        """Return the time until which neither `expire` nor `expire_rows` removes anything for its age."""
-        if retention.age_s is None:
-            return math.inf
-        spans_ns = _expiry_ns(self.spans[0].last_ns, retention) if self.spans else math.inf
-        return min(spans_ns, self.recorded.oldest_ns + int(retention.age_s * 1e9))
-
-    def is_due_by_age(self, retention: Retention, now_ns: int) -> bool:
-        """Return whether the oldest span is beyond the age limit."""
-        return bool(self.spans) and now_ns > _expiry_ns(self.spans[0].last_ns, retention)
-
-    def expire(self, retention: Retention, now_ns: int, *, keeps_latest: bool = False) -> bool:
-        """Raise the floor above the spans that are beyond the retention. Return whether there were any.
-
-        :param keeps_latest: whether the entries after `compacted` and `replaced_seq` stay in any case
-        """
-        before = self.floor_seq
-        while self.spans:
-            oldest = self.spans[0]
-            if keeps_latest and oldest.entry_seq > max(self.compacted.seq, self.replaced_seq):
-                break
-            has_enough = retention.events is not None and self.events - oldest.events >= retention.events
-            if not has_enough and not self.is_due_by_age(retention, now_ns):
-                if self.limited_bytes <= retention.size_bytes:
-                    break
-                self.evicted = oldest.last_ns, retention.size_bytes
-            self._drop_oldest()
-        if self.floor_seq != before:
-            self.recorded.remove_below(self.floor_seq)
-        return self.floor_seq != before
-
-    def shortened_to_s(self, retention: Retention, now_ns: int) -> float | None:
-        """Return how far back the route reaches, if the size limit has shortened its retention."""
-        evicted_ns, limit_bytes = self.evicted
-        if limit_bytes != retention.size_bytes or _is_too_old(evicted_ns, now_ns, retention):
-            return None
-        return max(0, now_ns - evicted_ns) / 1e9
-
-    def trim(self, before_seq: int) -> None:
-        """Raise the floor to a number."""
-        while self.spans and self.spans[0].last_seq < before_seq:
-            self._drop_oldest()
-        if self.spans and before_seq > self.floor_seq:
-            # An unknown part of this span is removed. Its full size counts until the next trim removes the
-            # rest.
-            self.spans[0].entries = 0
-            self.spans[-1].closed = True
-        self.floor_seq = max(self.floor_seq, before_seq)
-
-    def _drop_oldest(self) -> None:
-        span = self.spans.pop(0)
-        self.size_bytes -= span.size_bytes
-        self.floor_seq = max(self.floor_seq, span.last_seq + 1)
-        self.expired_events += span.events
-        if span.events:
-            self.expired_ns = max(self.expired_ns, span.last_ns)
-        self.expired_seq = max(self.expired_seq, span.entry_seq)
-        self.stored.remove_below(self.floor_seq)
-        removed = [(0, span.last_seq)]
-        self.extents = {
-            writer: kept for writer, ranges in self.extents.items() if (kept := difference(ranges, removed))
-        }
-
-
-def _is_too_old(stored_ns: int, now_ns: int, retention: Retention) -> bool:
-    return retention.age_s is not None and now_ns - stored_ns > retention.age_s * 1e9
-
-
-def _expiry_ns(stored_ns: int, retention: Retention) -> float:
-    """Return when a message expires by age. Its time is rounded up to a multiple of 1/32 of the limit."""
-    if retention.age_s is None:
-        return math.inf
-    age_ns = int(retention.age_s * 1e9)
-    return stored_ns + -stored_ns % max(1, age_ns // PARTS) + age_ns
-
-
-def _is_full(span: _Span, now_ns: int, retention: Retention) -> bool:
-    return (
-        span.closed
-        or span.size_bytes * PARTS >= retention.size_bytes
-        or (retention.events is not None and span.events * PARTS >= retention.events)
-        or _expiry_ns(now_ns, retention) > _expiry_ns(span.first_ns, retention)
-    )
+        return max(messages.floor_seq, messages.spans[0].first_seq) if messages.spans else None
