@@ -1,16 +1,18 @@
-"""Pushes decrypted batches and retained values into the graph, and counts accepted and rejected ones."""
+"""Pushes what a live route receives into the graph, and keeps its count of lost events right.
+
+A producer numbers its events, and the inlet counts each skipped number as lost. That suffices for frames.
+But a reader also fetches the producer's *retained values*, which are the newest event of each key: when it
+attaches, and again after a loss. Suppose that it has received events 5 and 7, and then fetches 2, 6 and 8.
+Event 2 is from before it attached, so it is only delivered. Event 6 is delivered and no longer counts as
+lost. Event 8 has overtaken its frame, and is left to that frame.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
-from meshfold_core.errors import (
-    DecodeError,
-    SchemaMismatch,
-    TaintExceeded,
-    WouldBlock,
-)
+from meshfold_core.errors import DecodeError, SchemaMismatch, TaintExceeded, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.links.inlet import Inlet, InletReceipt
 from meshfold_core.model.event import Event
@@ -21,7 +23,7 @@ from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.live.accounts import LiveAccounts
 from meshfold_mesh.live.catch_up import Producer
-from meshfold_mesh.live.retained_client import RetainedValues
+from meshfold_mesh.live.retained_client import RetainedEvent, RetainedValues
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_native import wall_ns
 from meshfold_security import Opened
@@ -30,7 +32,10 @@ __all__ = ("InletFeeder",)
 
 
 class InletFeeder:
-    """Fills the inlet of one incoming bridge."""
+    """Fills the inlet of one incoming bridge.
+
+    :param with_payloads: False for a reader that may only see metadata
+    """
 
     def __init__(
         self,
@@ -55,8 +60,7 @@ class InletFeeder:
     def push(self, opened: Opened, taints: Sequence[Taint]) -> InletReceipt | None:
         """Push a batch of events into the graph. Return None if the batch is rejected.
 
-        :raises SchemaMismatch: if its schema is incompatible with the route; its events are counted as
-            dropped
+        :raises SchemaMismatch: if its schema is incompatible with the route. Its events count as dropped
         """
         header = opened.header
         batch = Batch(
@@ -77,9 +81,8 @@ class InletFeeder:
             self._reject("batch", self._route.text)
         except SchemaMismatch:
             self._reject("schema", self._route.text)
-            self._accounts.unreadable(
-                Producer(batch.producer, batch.incarnation), batch.first_seq, batch.last_seq
-            )
+            producer = Producer(batch.producer, batch.incarnation)
+            self._accounts.unreadable(producer, batch.first_seq, batch.last_seq)
             raise
         except (WouldBlock, TaintExceeded):
             # The inlet is full because its readers are slow, or the route does not allow the events' taints.
@@ -87,7 +90,7 @@ class InletFeeder:
             self._reject("limit", self._route.text)
         else:
             self._accounts.frames += 1
-            self._clock.witness(opened.header.hlc)
+            self._clock.witness(header.hlc)
             newest = self._graph.latest(self._route)
             latency_ns = (
                 wall_ns(self._graph) - newest.time if newest is not None and taken.delivered else None
@@ -107,17 +110,37 @@ class InletFeeder:
     ) -> None:
         """Push the retained values of a producer into the graph.
 
-        :param follows: whether its frames are delivered as they arrive
+        :param next_seq: the number from which the producer sends its events in frames
+        :param follows: whether its frames are already delivered as they arrive
         """
+        # 1. Omit the values that have overtaken their frames. If a frame is lost, they are fetched again.
         events = retained.events
-        missing = set[int]()
-        if follows and (attach := self._inlet.attach_seq(*producer)):
-            # A response can overtake frames. Their events will either still arrive, or be detected as missing
-            # and fetched then.
+        lost = set[int]()
+        if follows and (attach_seq := self._inlet.attach_seq(*producer)):
             next_seq = self._inlet.last_seq(*producer) + 1
             events = [event for event in events if event.seq < next_seq]
-            missing = self._not_latest(producer, {event.seq for event in events if event.seq >= attach})
-        batches: list[tuple[bytes, bytes | None]] = []
+            lost = self._absent(producer, {event.seq for event in events if event.seq >= attach_seq})
+        # 2. Push the others. The inlet ignores a value if the graph has the same or a newer one for its key.
+        self._inlet.push_retained(
+            list(self._valid_sections(producer, retained.schema_id, events)),
+            producer=producer.tag,
+            incarnation=producer.incarnation,
+            next_seq=next_seq,
+            taints=(*self.intake.taints, *taints),
+        )
+        # 3. The lost events that the graph has now are no longer lost.
+        self._accounts.refetched(producer, len(lost - self._absent(producer, lost)))
+        # 4. The inlet cannot see the loss of the first frames, because it counts from the first that arrives.
+        if retained.began is not None:
+            sent_seq = retained.began.first_seq
+            attach_seq = self._inlet.attach_seq(*producer)
+            fetched = sum(sent_seq <= event.seq < attach_seq for event in events)
+            self._accounts.lost_head(producer, max(0, attach_seq - sent_seq - fetched))
+
+    def _valid_sections(
+        self, producer: Producer, schema_id: bytes, events: Sequence[RetainedEvent]
+    ) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the metadata of each valid value, and its payload in the schema of the route."""
         for event in events:
             batch = Batch(
                 seq=0,
@@ -127,32 +150,19 @@ class InletFeeder:
                 incarnation=producer.incarnation,
                 first_seq=event.seq,
                 count=1,
-                schema_id=retained.schema_id,
+                schema_id=schema_id,
                 meta=event.meta,
                 payload=event.payload,
             )
             payload, invalid = self.intake.payloads(batch) if self._with_payloads else (None, ())
             if not invalid:
-                batches.append((event.meta, payload))
-        self._inlet.push_retained(
-            batches,
-            producer=producer.tag,
-            incarnation=producer.incarnation,
-            next_seq=next_seq,
-            taints=(*self.intake.taints, *taints),
-        )
-        self._accounts.refetched(producer, len(missing - self._not_latest(producer, missing)))
-        if retained.began is not None:
-            first = retained.began.first_seq
-            attach = self._inlet.attach_seq(*producer)
-            fetched = sum(first <= event.seq < attach for event in events)
-            self._accounts.lost_head(producer, max(0, attach - first - fetched))
+                yield event.meta, payload
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in the graph."""
         return self._graph.latest(self._route)
 
-    def _not_latest(self, producer: Producer, numbers: set[int]) -> set[int]:
-        """Return those event numbers of a producer that are not the latest of a key in this graph."""
+    def _absent(self, producer: Producer, numbers: set[int]) -> set[int]:
+        """Return those event numbers of a producer that are not the latest of any key in the graph."""
         latest = self._graph.latest_by_key(self._route).values() if numbers else ()
         return numbers - {event.seq for event in latest if (event.producer, event.incarnation) == producer}

@@ -33,6 +33,8 @@ from meshfold_mesh.consumers.partitions.keyless import Keyless, is_table, keyles
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.actor_changes import actor_definitions, digest
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.failed_ticks import FailedTicks, UncollectedTicks
+from meshfold_mesh.consumers.pipelines.initial_events import InitialEvents
 from meshfold_mesh.consumers.pipelines.lookback import is_stateful, is_stateless, uses_clock
 from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
 from meshfold_mesh.consumers.pipelines.route_selection import RouteSelection
@@ -56,7 +58,7 @@ from meshfold_mesh.consumers.pipelines.task import (
     TaskContext,
     TaskSpec,
 )
-from meshfold_mesh.consumers.pipelines.task_actors import TaskActors, UncollectedTicks
+from meshfold_mesh.consumers.pipelines.task_actors import TaskActors
 from meshfold_mesh.durable import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_native import (
@@ -186,7 +188,7 @@ class OperatorWiring:
             set_hooks(graph, hooks := ConsumerHooks(DEFAULT_RETRY))
             with graph.part("pipeline") as part:
                 build(graph)
-            actors = TaskActors(graph, hooks, {})
+            actors = TaskActors(graph, hooks)
             remote = tuple(dict.fromkeys(hooks.remote_ports))
             debug = {r for r in known_routes(graph) if r.addr.plane == "debug"}
             inner = frozenset(actors.routes | debug | {port.route for port in remote})
@@ -380,8 +382,9 @@ class OperatorsTask(Task):
         self._hooks = hooks = ConsumerHooks(wiring.retry)
         set_hooks(self._graph, hooks)
         wiring.build(self._graph)
-        self._actors = actors = TaskActors(self._graph, hooks, context.saved)
-        actors.on_dead_letter = context.push_gap
+        self._actors = actors = TaskActors(self._graph, hooks)
+        self._initial = InitialEvents(self._graph, hooks.initial, context.saved)
+        self._failed_ticks = FailedTicks(context, hooks)
         self.has_workers = actors.has_workers
         #: by their numbers. The queue of a connection does nothing by itself
         self._operator_outputs = {
@@ -481,7 +484,7 @@ class OperatorsTask(Task):
 
     def _next_initial(self) -> tuple[Route[Any], list[Event[Any]]] | None:
         """Return an input, and those of its initial events that no reader on another node holds up."""
-        for port, events in self._actors.initial.items():
+        for port, events in self._initial.pending.items():
             room = room_for(self._graph, port) if self.windows else 0
             if room or not any(window.is_full for window in self.windows):
                 return port, events[: min(room or EVENTS_MAX, self._results_max)]
@@ -499,7 +502,7 @@ class OperatorsTask(Task):
             return 0
         graph = self._graph
         room = room_for(graph, route) or (1 if self._makes_room() else len(events))
-        deliver = self._actors.redelivery(events[0])
+        deliver = self._failed_ticks.redelivery(events[0])
         count = self._attempts.push(
             "input", route, events[:room], deliver, stored_ns=stored_ns, reports=reports
         )
@@ -534,12 +537,12 @@ class OperatorsTask(Task):
             if (initial := self._next_initial()) is not None:
                 port, events = initial
                 count = self._attempts.push("initial", port, events)
-                self._actors.initial_done(port, count)
+                self._initial.advance(port, count)
             else:
                 count = self._attempts.send_results(self._results_max)
             by_time = max(1, count) * STEP_S / max(time.monotonic() - begun_s, 1e-9)
             self._results_max = max(1, int(min(by_time, max(self._results_max, GROWTH * count), EVENTS_MAX)))
-        self._actors.collect(self._context.dead)
+        self._failed_ticks.collect()
 
     def run_timers(self) -> int | None:
         """See `Task.run_timers`.
@@ -552,7 +555,7 @@ class OperatorsTask(Task):
         if due_ns is not None and due_ns <= now_ns(graph) and not self._is_held:
             self._attempts.run("timers", graph.advance)
             due_ns = graph.advance()
-        self._actors.collect(self._context.dead)
+        self._failed_ticks.collect()
         self._actors.check_retries()
         if self.has_work():
             self._hooks.announce_change()
@@ -616,7 +619,7 @@ class OperatorsTask(Task):
         """
         graph = self._graph
         parts = self._save_operators(rewrite)
-        parts |= self._actors.save()
+        parts |= self._initial.save()
         for route in self._declared.current():
             event = None if route.placeholders or self._is_shreddable(route) else graph.latest(route)
             if event is not None and event.payload_size <= LATEST_BYTES_MAX:
@@ -633,9 +636,9 @@ class OperatorsTask(Task):
     def _save_operators(self, rewrite: Rewrite) -> dict[str, bytes | Increment]:
         """Save them at a moment at which each failed tick is a dead letter, and the stages have its gap."""
         while True:
-            self._actors.collect(self._context.dead)
+            self._failed_ticks.collect()
             with suppress(UncollectedTicks):
-                return self._operators.save(rewrite, self._actors.require_collected)
+                return self._operators.save(rewrite, self._failed_ticks.require_collected)
 
     def _count(self) -> None:
         self._actors.report_drops()
