@@ -129,7 +129,7 @@ async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_
         )
         parts = parts_of(edge if name == "edge" else panel)
         control = parts_of(hub).voter.control
-        for subscription in parts.policy_sync.subscriptions:
+        for subscription in list(parts.policy_sync._subscriptions.values()):
             await subscription.close()
         monkeypatch.setattr(parts.voter_client, "_ask_one", lambda *_: asyncio.Event().wait())
         heard_ms = parts.trust.policy._heard_ms = parts.me.clock.mono_ms() - 600_000

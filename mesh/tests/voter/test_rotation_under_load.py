@@ -188,7 +188,7 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
         async with mesh.node("outsider", granted=False) as reader:
             await reader.bridge.read(FLOW).ready(WAIT_S)
             # The packet goes missing on its way: the node has to notice by the first frame it cannot open.
-            await parts_of(reader).policy_sync.subscriptions[0].close()
+            await next(iter(parts_of(reader).policy_sync._subscriptions.values())).close()
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 1000)
                 await operator.admin.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
@@ -257,7 +257,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
         async with mesh.node("outsider", granted=False) as reader:
             await reader.bridge.read(FLOW).ready(WAIT_S)
             # Neither the packet nor the answer to asking for it arrives.
-            await parts_of(reader).policy_sync.subscriptions[0].close()
+            await next(iter(parts_of(reader).policy_sync._subscriptions.values())).close()
 
             async def silence(_: float) -> dict[str, Any]:
                 raise TransportTimeout("no voter answered", subject="", timeout_s=0.0)

@@ -180,11 +180,6 @@ class PolicySync:
             "doing what is due", partial(self._me.reporting.check_s, TICK_S), self._tick, at_once=False
         )
 
-    @property
-    def subscriptions(self) -> list[Subscribed]:
-        """Those to key packets and to the policy."""
-        return list(self._subscriptions.values())
-
     async def _subscribe(self) -> None:
         """The old subscription ends last, so that no change of the policy is missed."""
         subjects = self._connection.subjects

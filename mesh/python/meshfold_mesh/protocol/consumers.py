@@ -14,7 +14,7 @@ import msgspec
 from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import Codec, EarlierShape
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.access import (
     Access,
     ControlsConsumer,
@@ -104,13 +104,13 @@ OUTPUTS_MAX: Final = 64
 RETRYING: Final = "retrying"
 
 ConsumerKind: TypeAlias = Literal["handler", "pipeline", "sink", "queue"]
-#: `seek_backward` is a rewind, and so is a `reset` that release 0.4 has stored.
-SeekAction: TypeAlias = Literal["skip", "seek_forward", "seek_backward", "reset"]
+#: `seek_backward` is a rewind.
+SeekAction: TypeAlias = Literal["skip", "seek_forward", "seek_backward"]
 _Id = Annotated[str, msgspec.Meta(max_length=64)]
 _Task = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9]{1,16}\Z")]
 
 
-def command_name(action: SeekAction) -> str:
+def command_name(action: str) -> str:
     """Return the name of an action on the command line."""
     return {"skip": "skip", "seek_forward": "seek"}.get(action, "rewind")
 
@@ -151,7 +151,8 @@ class ConsumerCommand(Record, frozen=True):
     """A command that changes where a task resumes."""
 
     id: _Id
-    action: SeekAction
+    #: a `reset` that release 0.4 has stored is a rewind
+    action: Literal[SeekAction, "reset"]
     #: the end of the inputs when the voters received it, on the broker's clock
     end_ns: Count = 0
     #: for `skip`: the single event to skip, which becomes a dead letter
@@ -268,8 +269,8 @@ class PendingQuery(Record, frozen=True):
     failover: bool
 
 
-class _PendingCommandV3(Record, frozen=True):
-    """The fields that `PendingCommand` has had since level 3."""
+class PendingCommand(Record, frozen=True):
+    """The command that a task has not applied yet."""
 
     command: ConsumerCommand | None
     #: whether a command will follow when the pipelines upstream have recomputed their results
@@ -281,11 +282,6 @@ class _PendingCommandV3(Record, frozen=True):
     #: in a response to `consumer_register`: whether there are such nodes, and the results of the task's
     #: current state are recorded as superseded
     is_superseded: bool = False
-
-
-class PendingCommand(_PendingCommandV3, frozen=True):
-    """The command that a task has not applied yet."""
-
     #: for a sink that deletes superseded results: those of its input
     recomputing: Recomputing = {}
 
@@ -522,8 +518,6 @@ CONSUMER_REGISTER: Final = Call(
         scope="A task without failover is stored under the sender's name. Its outputs are only "
         "routes of which the sender is a writer",
     ),
-    response_since=4,
-    earlier_responses=[EarlierShape(3, _PendingCommandV3)],
 )
 CONSUMER_PENDING: Final = Call(
     "consumer_pending",
@@ -534,8 +528,6 @@ CONSUMER_PENDING: Final = Call(
     repeatable=True,
     changes_mesh=False,
     access=Access(When("failover", OnConsumer("name")), scope="Without failover, only a task of the sender"),
-    response_since=4,
-    earlier_responses=[EarlierShape(3, _PendingCommandV3)],
 )
 CONSUMER_TASKS: Final = Call(
     "consumer_tasks",

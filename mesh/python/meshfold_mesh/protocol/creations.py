@@ -12,6 +12,7 @@ import msgspec
 
 from meshfold_mesh.protocol.access import Access, Administers
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
+from meshfold_mesh.protocol.paging import fetch_pages
 from meshfold_security.identity import utc
 
 __all__ = (
@@ -91,13 +92,10 @@ async def list_creations(
 
     See `CreationQuery` for the parameters.
     """
-    creations: list[Creation] = []
-    after = ""
-    for _ in range(PAGES_MAX):
-        page = await ask(CREATION_LIST, CreationQuery(author, since_ms, after))
-        creations += page.creations
-        if not (after := page.next):
-            break
+    pages = await fetch_pages(
+        lambda after: ask(CREATION_LIST, CreationQuery(author, since_ms, after)), PAGES_MAX
+    )
+    creations = (creation for page in pages for creation in page.creations)
     return sorted(creations, key=lambda creation: creation.created_ms or 0)
 
 

@@ -211,12 +211,12 @@ class DeclarationPage(Record, frozen=True):
 
 
 async def list_declarations(
-    ask: Callable[[ListDeclarations], Awaitable[DeclarationPage]], after: str = "", pattern: str = ">"
+    ask: Callable[[ListDeclarations], Awaitable[DeclarationPage]], after: str = ""
 ) -> AsyncGenerator[DeclaredRoute]:
     """Yield the declarations from all pages of `declaration_list`. Errors of `ask` propagate."""
     listed = 0
     while listed < LISTED_MAX:
-        page = await ask(ListDeclarations(after, pattern))
+        page = await ask(ListDeclarations(after))
         for declared in page.routes:
             yield declared
         if not page.more or not page.routes:

@@ -9,7 +9,7 @@ import msgspec
 
 from meshfold_mesh.protocol.access import Access, Administers, Derived, Stored
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
-from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery
+from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery, fetch_pages
 from meshfold_mesh.protocol.policy import KEY_CHANGE_S, SignedChange
 from meshfold_security import Grant
 from meshfold_security.capacity import MESH_MEMBERS_MAX
@@ -77,15 +77,9 @@ class GrantList(Record, frozen=True):
 
 async def list_grants(ask: Callable[..., Awaitable[GrantList]]) -> list[GrantRow]:
     """Return the grants from all pages, by id. Errors of `ask(call, request)` propagate."""
-    grants: list[GrantRow] = []
-    query = PageQuery()
-    for _ in range(GRANTS_MAX // PAGE_RECORDS_MAX + 1):
-        page = await ask(GRANT_LIST, query)
-        grants += page.grants
-        if not page.next:
-            break
-        query = PageQuery(page.next)
-    return grants
+    pages_max = GRANTS_MAX // PAGE_RECORDS_MAX + 1
+    pages = await fetch_pages(lambda after: ask(GRANT_LIST, PageQuery(after)), pages_max)
+    return [grant for page in pages for grant in page.grants]
 
 
 class ShowGrant(Record, frozen=True):

@@ -6,16 +6,15 @@ Ids are in hex.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from operator import attrgetter
 from typing import Final, Literal
 
-from meshfold_core.errors import ConfigError
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import EarlierShape
 from meshfold_mesh.protocol.access import Access, Administers, Either, Holds, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.creations import CreationSummary
 from meshfold_mesh.protocol.gateways import RolloutState
-from meshfold_mesh.protocol.paging import PageQuery
+from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery, fetch_pages
 from meshfold_mesh.protocol.policy import KEY_CHANGE_S, SignedChange
 from meshfold_security.capacity import MESH_MEMBERS_MAX
 
@@ -102,12 +101,9 @@ class RecordedMembers(Record, frozen=True):
 
 async def list_members(ask: Callable[..., Awaitable[RecordedMembers]]) -> list[RecordedMember]:
     """Return the members from all pages, by name. Errors of `ask(call, request)` propagate."""
-    page = await ask(MEMBER_LIST, PageQuery())
-    members = list(page.nodes)
-    while page.next and len(members) < 2 * MESH_MEMBERS_MAX and page.nodes:
-        page = await ask(MEMBER_LIST, PageQuery(page.next))
-        members += page.nodes
-    return sorted(members, key=lambda member: (member.name, member.id))
+    pages_max = 2 * MESH_MEMBERS_MAX // PAGE_RECORDS_MAX
+    pages = await fetch_pages(lambda after: ask(MEMBER_LIST, PageQuery(after)), pages_max)
+    return sorted((member for page in pages for member in page.nodes), key=attrgetter("name", "id"))
 
 
 class MemberSelector(ChangeRequest, frozen=True):
@@ -116,27 +112,14 @@ class MemberSelector(ChangeRequest, frozen=True):
     node: str
 
 
-class _RetireMemberV3(MemberSelector, frozen=True):
+class RetireMember(MemberSelector, frozen=True):
+    """Retires a member, unless it is retired."""
+
     #: `stolen` also ends its tokens and grants. `replaced` is for a voter that has failed: its creations are
     #: kept without a warning
     reason: Literal["unneeded", "stolen", "replaced"] = "unneeded"
-
-
-class RetireMember(_RetireMemberV3, frozen=True):
-    """Retires a member, unless it is retired."""
-
     #: the operator confirms that it has no events that the broker lacks
     nothing_unsent: bool = False
-
-
-def _without_confirmation(request: RetireMember) -> _RetireMemberV3:
-    if request.nothing_unsent:
-        raise ConfigError(
-            "--nothing-unsent needs format level 4",
-            fix="first run: meshfold upgrade finish",
-            item=request.node,
-        )
-    return _RetireMemberV3(request.node, request.reason)
 
 
 class RetirementGaps(Record, frozen=True):
@@ -152,17 +135,14 @@ class RetirementGaps(Record, frozen=True):
     unfinished: list[str]
 
 
-class _RetiredMemberV3(RecordedMember, frozen=True, kw_only=True):
+class RetiredMember(RecordedMember, frozen=True, kw_only=True):
+    """A member that is revoked from this policy epoch on."""
+
     policy_epoch: int
     #: ids of the open tokens that admitted it, or would admit a node of its name
     tokens: list[str]
     #: the tokens and grants that were ended, because it was stolen
     ended: CreationSummary
-
-
-class RetiredMember(_RetiredMemberV3, frozen=True, kw_only=True):
-    """A member that is revoked from this policy epoch on."""
-
     #: None if they are not known
     gaps: RetirementGaps | None = None
 
@@ -257,10 +237,6 @@ MEMBER_RETIRE: Final = Call(
     repeatable=True,
     changes_mesh=True,
     access=Access(Administers("retire a member")),
-    request_since=4,
-    response_since=4,
-    earlier_requests=[EarlierShape(3, _RetireMemberV3, downgrade=_without_confirmation)],
-    earlier_responses=[EarlierShape(3, SignedChange[_RetiredMemberV3])],
 )
 MEMBER_REMOVE: Final = Call(
     "member_rm",

@@ -5,8 +5,8 @@ No message grows with the number of routes, because every list of routes is sent
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Annotated, Final, TypeVar
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Annotated, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -22,6 +22,7 @@ __all__ = (
     "Page",
     "PageQuery",
     "RouteName",
+    "fetch_pages",
     "pages",
 )
 
@@ -53,6 +54,22 @@ class PageQuery(Record, frozen=True):
 
     #: `next` of the last page; empty for the first
     after: Annotated[str, msgspec.Meta(max_length=128)] = ""
+
+
+class _HasNext(Protocol):
+    @property
+    def next(self) -> str: ...
+
+
+PageT = TypeVar("PageT", bound=_HasNext)
+
+
+async def fetch_pages(ask: Callable[[str], Awaitable[PageT]], pages_max: int) -> list[PageT]:
+    """Request each page with the `next` of the previous one. The limit ends a listing that has no end."""
+    fetched = [await ask("")]
+    while fetched[-1].next and len(fetched) < pages_max:
+        fetched.append(await ask(fetched[-1].next))
+    return fetched
 
 
 def pages(entries: list[T]) -> Iterator[list[T]]:

@@ -30,7 +30,6 @@ __all__ = (
     "ResponseMessage",
     "Tally",
     "Write",
-    "convert",
     "decode",
     "encode",
 )
@@ -247,14 +246,3 @@ def decode(data: bytes, kind: type[T]) -> T:
         raise FrameRejected("size", f"control record of {len(data)} bytes")
     codec: VersionedCodec[T] = _CODECS[kind]
     return codec.decode_untrusted(data)
-
-
-def convert(document: dict[str, Any], kind: type[T]) -> T:
-    """Convert the arguments of a query, or the document of a response, to a message of one kind.
-
-    :raises FrameRejected: with reason `decode` if it has a different structure
-    """
-    try:
-        return msgspec.convert(document, kind)
-    except msgspec.ValidationError as error:
-        raise FrameRejected("decode", str(error)) from None

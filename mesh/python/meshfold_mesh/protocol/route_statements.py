@@ -83,17 +83,12 @@ def statement_group(frame: bytes) -> bytes:
     return hashlib.sha256(frame).digest()
 
 
-class _RecordStatementV3(ChangeRequest, frozen=True):
-    """The fields that `RecordStatement` has had since level 3."""
+class RecordStatement(ChangeRequest, frozen=True):
+    """The query `site_statement`, with which a link hands a statement of another site to its own voters."""
 
     mirror: str
     voucher: bytes
     frame: bytes
-
-
-class RecordStatement(_RecordStatementV3, frozen=True):
-    """The query `site_statement`, with which a link hands a statement of another site to its own voters."""
-
     #: whether the mirror still lacks earlier bundles. The link repeats the query when it has stored them
     is_ahead: bool = False
 
@@ -117,6 +112,4 @@ SITE_STATEMENT: Final = Call(
         OnRoutes(Action.OWN, "mirror"),
         scope="A voter of that site must have signed the statement",
     ),
-    request_since=4,
-    earlier_requests=[EarlierShape(3, _RecordStatementV3)],
 )

@@ -139,7 +139,6 @@ class VoterServices:
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(
             clock=me.clock,
-            book=trust.book,
             handlers=leader,
             control=control,
             grants=grants,

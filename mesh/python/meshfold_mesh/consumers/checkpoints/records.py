@@ -124,12 +124,6 @@ class ChangelogRecord(msgspec.Struct, array_like=True, frozen=True):
     #: how many fragments of its commit precede it
     index: int = 0
 
-    @property
-    def content_bytes(self) -> int:
-        """The bytes of its parts, increments and outputs."""
-        parts = sum(len(data) for data in (*self.parts.values(), *self.increments.values()) if data)
-        return parts + sum(output.size_bytes for output in self.outputs)
-
 
 class _RecordOfLevel3(msgspec.Struct, array_like=True, frozen=True):
     kind: Literal["claim", "snapshot", "change"]

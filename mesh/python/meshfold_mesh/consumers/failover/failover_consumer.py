@@ -16,7 +16,6 @@ from meshfold_consensus import Candidate
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import cancel_and_wait, wait_for_event
 from meshfold_core.errors import MeshfoldError
-from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import Action
 from meshfold_mesh.consumers.batch_decoder import incomplete_input
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
@@ -38,8 +37,6 @@ __all__ = ("FailoverConsumer",)
 #: task.
 PLACE_S: Final = 0.25
 REPORT_S: Final = 1.0
-
-_log = get_logger("meshfold.mesh")
 
 
 class FailoverConsumer(TaskConsumer):

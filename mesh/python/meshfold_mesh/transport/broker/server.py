@@ -157,8 +157,7 @@ def _config(folder: Path, accounts: BrokerAccounts, port: int, sync_interval: st
 class EmbeddedServer:
     """A running nats-server. It is terminated when the thread that started it exits."""
 
-    def __init__(self, folder: Path, process: subprocess.Popen[bytes], url: str) -> None:
-        self._folder = folder
+    def __init__(self, process: subprocess.Popen[bytes], url: str) -> None:
         self._process = process
         self.url = url
 
@@ -205,7 +204,7 @@ class EmbeddedServer:
                 process.wait()
                 raise _failed(folder, port)
             with contextlib.suppress(OSError, json.JSONDecodeError, KeyError, IndexError):
-                return cls(folder, process, json.loads(ports.read_text())["nats"][0])
+                return cls(process, json.loads(ports.read_text())["nats"][0])
             time.sleep(POLL_S)
 
     @property

@@ -44,7 +44,7 @@ from meshfold_mesh.voter.policy.shreddable_changes import check_shreddable
 from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.parsing import in_turns
 from meshfold_mesh.voter.store.stream_changes import StreamChanges
-from meshfold_security import GrantStore, Identity
+from meshfold_security import Identity
 from meshfold_security.epochs import DEPTH
 
 __all__ = ("RuleHandlers",)
@@ -63,7 +63,6 @@ class RuleHandlers:
         self,
         *,
         clock: HybridClock,
-        book: GrantStore,
         handlers: Handlers,
         control: Control,
         grants: GrantHandlers,
@@ -72,7 +71,6 @@ class RuleHandlers:
     ) -> None:
         self._stream_changes = stream_changes
         self._clock = clock
-        self._book = book
         self._log = control.log
         self._rules = control.rules
         self._authorship = control.authorship

@@ -162,6 +162,9 @@ class MemberHandlers:
 
     def _check_confirmation(self, member: Identity, which: str) -> None:
         name = member.name
+        if self._me.format_level < STOP_LEVEL:
+            fix = "first run: meshfold upgrade finish"
+            raise ConfigError(f"--nothing-unsent needs format level {STOP_LEVEL}", fix=fix, item=which)
         if self._control.members.is_retired(member.node_pub):
             return
         if which == name and (earlier := self._control.members.predecessors(name)):

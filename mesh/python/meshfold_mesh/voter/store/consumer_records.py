@@ -631,7 +631,7 @@ class ConsumerRecords:
         )
         readers = {key: record for key, record in records.items() if not record.is_removed}
         name = query.consumer.name
-        is_backward = query.action in ("seek_backward", "reset")
+        is_backward = query.action == "seek_backward"
         if query.action != "skip" and not query.is_dry_run:
             # The command applies to all that was stored before it.
             await self._count_until_now(
@@ -770,7 +770,7 @@ def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
     if kind == "queue" and query.event:
         fix = f"remove the job with `meshfold queue cancel {name} --job ID`"
         raise WiringError(f"{name} is a queue, whose jobs have no order", fix=fix, item=name)
-    if kind == "queue" and query.action in ("seek_backward", "reset"):
+    if kind == "queue" and query.action == "seek_backward":
         raise WiringError(
             f"{name} is a queue, so it cannot rewind: its workers may hold jobs that it would deliver again",
             fix="empty it with `meshfold queue purge`, or declare it under a new name with since=",
