@@ -338,6 +338,16 @@ def test_a_message_behind_an_end_of_the_stream_is_not_older_than_that_end() -> N
     assert times.stored_ms(1000 * 10**6) == 5000
 
 
+def test_an_end_that_is_not_reached_yet_does_not_hide_a_later_one() -> None:
+    times = StoreTimes(after_ms=0)
+    for last_seq, at_ms in ((7, 5000), (8, 6000), (9, 7000)):
+        times.observe(Mock(now_ns=0, state=Mock(last_seq=last_seq)), asked_ms=at_ms, answered_ms=at_ms)
+    times.reach(7)
+    assert times.stored_ms(0) == 5000
+    times.reach(9)
+    assert times.stored_ms(0) == 7000
+
+
 def test_a_broker_whose_clock_is_ahead_makes_no_message_younger() -> None:
     times = StoreTimes(after_ms=0)
     times.observe(Mock(now_ns=65_000 * 10**6, state=Mock(last_seq=7)), asked_ms=5000, answered_ms=5000)

@@ -595,6 +595,7 @@ class Model:
 
 @settings(max_examples=20)
 @given(st.integers(0))
+@example(277)  # A revocation after the last message of the stream was removed before it was counted.
 def test_a_ledger_agrees_with_the_model(seed: int) -> None:
     limits = patch.multiple(ledger, AT_ONCE=2, CHECKED_MAX=len(ROUTES) - 1, MIRRORED_MAX=MIRRORED_MAX)
     with limits, patch.object(foreign_messages, "AT_ONCE", FOREIGN_MAX):
