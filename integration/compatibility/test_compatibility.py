@@ -18,6 +18,7 @@ from integration.compatibility.plant import Panel, Weight, weights_of
 from integration.compatibility.recording import BODIES, PACKETS, Sent, Wire, load, understood
 from integration.compatibility.saved_mesh import ARCHIVE, SavedMesh, extract, reopen
 from integration.compatibility.write import start_a_listener, write
+from mesh.tests.support.usage_of_level_3 import understood_usage
 from meshfold.core.errors import UnsupportedFormat
 from meshfold.core.stores import EventLog, Keyspace
 from meshfold_mesh.connectors.peer_offset import PeerOffset
@@ -217,6 +218,8 @@ def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
                 old, new = (cast("list[object]", fields)[1:] for fields in (old, new))
             elif kind.startswith("record sink.offset"):
                 new = [offset_in(body), *cast("list[object]", new)[1:]]
+            elif is_stopped and kind.startswith("record control.route_usage"):
+                new = understood_usage(body)
             elif kind.startswith("record outbox.route"):
                 # The rules now say which routes are shreddable.
                 cast("dict[str, object]", old).pop("shreddable", None)

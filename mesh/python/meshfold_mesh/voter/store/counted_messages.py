@@ -15,14 +15,14 @@ import msgspec
 
 from meshfold_mesh.protocol.store import Retention, StreamOffset
 
-__all__ = ("CountedMessages", "Span")
+__all__ = ("CountedMessages", "MessageSpan")
 
 #: Spans into which each limit is divided.
 PARTS: Final = 32
 SPANS_MAX: Final = 4 * PARTS
 
 
-class Span(msgspec.Struct, array_like=True):
+class MessageSpan(msgspec.Struct, array_like=True):
     """Consecutive messages of a route, which expire together."""
 
     first_ns: int
@@ -48,7 +48,7 @@ class CountedMessages(msgspec.Struct, array_like=True):
     """The messages of a route from `floor_seq` to `last_seq`. The stream must have all of them."""
 
     #: oldest first, and at most `SPANS_MAX`
-    spans: list[Span] = []
+    spans: list[MessageSpan] = []
     #: always the sum of the spans
     size_bytes: int = 0
     #: The messages before this number are to be removed. It never decreases
@@ -91,7 +91,7 @@ class CountedMessages(msgspec.Struct, array_like=True):
         if not self.spans or (
             len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
         ):
-            self.spans.append(Span(at.time_ns, at.seq))
+            self.spans.append(MessageSpan(at.time_ns, at.seq))
         span = self.spans[-1]
         span.last_ns = max(span.last_ns, at.time_ns)
         span.last_seq = self.last_seq = at.seq
@@ -118,9 +118,9 @@ class CountedMessages(msgspec.Struct, array_like=True):
             span.closed = True
             span.coarse = True
 
-    def expire(self, retention: Retention, now_ns: int, last_entry_seq: float) -> list[Span]:
+    def expire(self, retention: Retention, now_ns: int, last_entry_seq: float) -> list[MessageSpan]:
         """Remove and return the spans that exceed the retention, and have no entry after `last_entry_seq`."""
-        removed: list[Span] = []
+        removed: list[MessageSpan] = []
         while self.spans and (oldest := self.spans[0]).entry_seq <= last_entry_seq:
             has_enough = retention.events is not None and self.events - oldest.events >= retention.events
             if not has_enough and not self.is_due_by_age(retention, now_ns):
@@ -130,7 +130,7 @@ class CountedMessages(msgspec.Struct, array_like=True):
             removed.append(self._remove_oldest())
         return removed
 
-    def trim(self, before_seq: int) -> list[Span]:
+    def trim(self, before_seq: int) -> list[MessageSpan]:
         """Raise the floor to a number. Remove and return the spans that are entirely below it."""
         removed = [self._remove_oldest() for span in list(self.spans) if span.last_seq < before_seq]
         if self.spans and before_seq > self.floor_seq:
@@ -140,7 +140,7 @@ class CountedMessages(msgspec.Struct, array_like=True):
         self.floor_seq = max(self.floor_seq, before_seq)
         return removed
 
-    def _remove_oldest(self) -> Span:
+    def _remove_oldest(self) -> MessageSpan:
         span = self.spans.pop(0)
         self.size_bytes -= span.size_bytes
         self.floor_seq = max(self.floor_seq, span.last_seq + 1)
@@ -188,7 +188,7 @@ def _expiry_ns(stored_ns: int, retention: Retention) -> float:
     return stored_ns + -stored_ns % max(1, age_ns // PARTS) + age_ns
 
 
-def _is_full(span: Span, now_ns: int, retention: Retention) -> bool:
+def _is_full(span: MessageSpan, now_ns: int, retention: Retention) -> bool:
     return (
         span.closed
         or span.size_bytes * PARTS >= retention.size_bytes

@@ -21,7 +21,7 @@ from meshfold_mesh.durable.entry import ANY_SCHEMA, EntryRows
 from meshfold_mesh.durable.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.store import ExpiredWriter, IndexPart, Retention, StreamOffset
-from meshfold_mesh.voter.store.counted_messages import CountedMessages, Span
+from meshfold_mesh.voter.store.counted_messages import CountedMessages, MessageSpan
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 from meshfold_mesh.voter.store.stored_rows import StoredRows
 
@@ -295,7 +295,7 @@ class RouteUsage(Struct):
         for span in self.messages.trim(before_seq):
             self._forget(span)
 
-    def _forget(self, span: Span) -> None:
+    def _forget(self, span: MessageSpan) -> None:
         """Apply the removal of a span to the other parts."""
         self.expired.seq = max(self.expired.seq, span.entry_seq)
         self.expired.events += span.events

@@ -7,7 +7,7 @@ import msgspec
 from meshfold_mesh.durable.ranges import SeqRange
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.store import ExpiredWriter, StreamOffset
-from meshfold_mesh.voter.store.counted_messages import Span
+from meshfold_mesh.voter.store.counted_messages import MessageSpan
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 from meshfold_mesh.voter.store.stored_rows import StoredRows
 from meshfold_mesh.voter.store.usage import RouteUsage, StoredStatement
@@ -19,7 +19,7 @@ class UsageOfLevel3(msgspec.Struct):
     """See `RouteUsage`."""
 
     generation: str
-    spans: list[Span] = []
+    spans: list[MessageSpan] = []
     size_bytes: int = 0
     last_seq: int = 0
     newest: StreamOffset = StreamOffset()
