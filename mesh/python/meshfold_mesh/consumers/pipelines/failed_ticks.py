@@ -20,7 +20,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.pipelines.initial_events import unread_events
 from meshfold_mesh.consumers.pipelines.task import TaskContext
-from meshfold_native import declare, isolate_tick, pack_events, push_events, unpack_events
+from meshfold_native import isolate_tick, pack_events, push_events, unpack_events
 
 __all__ = ("FailedTicks", "UncollectedTicks", "joined_route")
 
@@ -46,8 +46,6 @@ class FailedTicks:
         self._uncollected = hooks.failed_ticks
         self._actors = {actor.number: actor for actor in installed_actors(self._graph)}
         self._joined = {joined_route(actor): actor for actor in self._actors.values() if actor.joins_inputs}
-        for joined in self._joined:
-            declare(self._graph, joined)
 
     def collect(self) -> None:
         """Turn the failed ticks into dead letters, and their events into gaps. Call it between two steps."""

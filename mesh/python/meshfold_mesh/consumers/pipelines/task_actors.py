@@ -20,6 +20,7 @@ from meshfold_core.kernel.consumer_hooks import ConsumerHooks
 from meshfold_core.model.failure_policy import DeadLetter, Retry, Skip
 from meshfold_core.operators.operator import installed_actors
 from meshfold_mesh.consumers.pipelines.failed_ticks import joined_route
+from meshfold_native import declare
 
 __all__ = ("TaskActors",)
 
@@ -42,7 +43,10 @@ class TaskActors:
         self.outputs = {actor.number: actor.output_routes for actor in actors}
         #: the routes that only the networks use, and that are therefore no inputs or outputs of the task
         self.routes = {port for actor in actors for port in actor.port_routes} | hooks.stream_routes
-        self.routes.update(joined_route(actor) for actor in actors if actor.joins_inputs)
+        for joined in (joined_route(actor) for actor in actors if actor.joins_inputs):
+            # A dead letter can only be redriven on a route that the graph knows.
+            declare(graph, joined)
+            self.routes.add(joined)
         #: whether an actor has a queue, and so may do something between two steps
         self.has_workers = any(actor.has_worker for actor in actors)
         #: whether an actor may do more than emit events
