@@ -98,7 +98,7 @@ pub fn encode_meta(parts: &[impl Events], level: FormatLevel) -> Vec<u8> {
     let mut previous = Times::default();
     for part in parts {
         part.each(|event, _| {
-            encode_event(&mut meta, event, previous, level);
+            encode_event(&mut meta, event, previous);
             previous = Times::of(event);
         });
     }
@@ -113,7 +113,6 @@ pub fn edit_meta(meta: &[u8], mut edit: impl FnMut(&mut Event)) -> Result<Vec<u8
     out.extend_from_slice(&meta[..meta.len() - m.rest.len()]);
     let (mut read, mut written) = (Times::default(), Times::default());
     let mut extra = None;
-    let level = level_of(meta);
     for seq in numbers {
         let mut event = Event {
             seq,
@@ -124,7 +123,7 @@ pub fn edit_meta(meta: &[u8], mut edit: impl FnMut(&mut Event)) -> Result<Vec<u8
         decode_event(&mut m, &mut event, read)?;
         read = Times::of(&event);
         edit(&mut event);
-        encode_event(&mut out, &event, written, level);
+        encode_event(&mut out, &event, written);
         written = Times::of(&event);
         extra = event.extra;
     }
@@ -182,7 +181,7 @@ impl Times {
     }
 }
 
-fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times, level: FormatLevel) {
+fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
     if e.extra.is_none() && e.taints == 0 && !e.sampled {
         // Most events have no more fields.
         put(out, 0);
@@ -194,7 +193,7 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times, level: FormatLeve
     let trace = extra.trace.filter(|trace| *trace != e.usual_trace());
     let origin = (!extra.origin.is_default()).then(|| extra.origin.in_batch());
     let origin = origin.filter(|origin| !origin.is_default());
-    let window_start = e.window_start().filter(|_| level >= FormatLevel::WINDOWS);
+    let window_start = e.window_start();
     let bit = |bit: u64, is_present: bool| if is_present { bit } else { 0 };
     let has = bit(HAS_LOGICAL, extra.logical != 0)
         | bit(HAS_EPOCH, extra.epoch != 0)

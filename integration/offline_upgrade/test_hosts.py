@@ -221,13 +221,14 @@ def upgrade(rehearsal: Rehearsal, *names: str) -> None:
 
 
 def upgrade_and_roll_back(rehearsal: Rehearsal) -> None:
-    """The workers run meanwhile. The sensor would record events that the backups lack."""
+    """The workers run meanwhile. The sensor and the gateway would record events that the backups lack."""
     upgrade(rehearsal, *VOTERS)
-    rehearsal.running.remove("sensor")
+    running = rehearsal.running
+    rehearsal.running = [unit for unit in running if unit not in ("sensor", "gateway")]
     rehearsal.follow("Start the mesh", *VOTERS)
-    rehearsal.wait_for_more("gateway/press/sums")
+    rehearsal.wait_until_status(says=("dead letters",))
     rehearsal.plant.ask("a", "consumer redrive audit")
-    rehearsal.running.append("sensor")
+    rehearsal.running = running
     for section in ("Stop the mesh", "Roll back", "Start the mesh"):
         rehearsal.follow(section, *VOTERS)
     assert rehearsal.meshfold("a", "node invite x").returncode, "0.4 has no such command"
