@@ -226,7 +226,7 @@ def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
                 old, new = (cast("list[object]", fields)[1:] for fields in (old, new))
             elif kind.startswith("record sink.offset"):
                 new = [offset_in(body), *cast("list[object]", new)[1:]]
-            elif is_stopped and kind.startswith("record control.route_usage"):
+            elif needs_stop(release) and kind.startswith("record control.route_usage"):
                 new = understood_usage(body)
             elif kind.startswith("record outbox.route"):
                 # The rules now say which routes are shreddable.

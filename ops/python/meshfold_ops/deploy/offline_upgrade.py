@@ -33,6 +33,8 @@ LOCK_FILES: Final = ("lock", "running")
 #: The command in a unit of 0.4, and its state directory.
 _OLD_COMMAND: Final = re.compile(r'("meshfold" "node" "run") "--dir" ("[^"]*")')
 
+StepKind = Literal["state directory", "NATS store", "systemd unit"]
+
 
 @dataclass(frozen=True)
 class UpgradeStep:
@@ -40,7 +42,7 @@ class UpgradeStep:
 
     path: Path
     #: All are copied. Then a state directory gets its new version, and a unit the new name of an option
-    kind: Literal["state directory", "NATS store", "systemd unit"]
+    kind: StepKind
     state: Literal["pending", "done"]
     backup: Path
     #: the size of the copy that is still to be made
@@ -94,7 +96,7 @@ def _plan_folder(folder: Path) -> UpgradeStep:
         )
     is_state = (folder / VERSION_FILE).is_file()
     path = folder if is_state else folder / "jetstream"
-    kind = "state directory" if is_state else "NATS store"
+    kind: StepKind = "state directory" if is_state else "NATS store"
     # A store does not show which release has used it, so its backup is never replaced.
     if needs_upgrade(folder) if is_state else not _backup_of(path).exists():
         return UpgradeStep(path, kind, "pending", _backup_of(path), _size_of(path))
