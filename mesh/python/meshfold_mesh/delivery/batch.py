@@ -103,9 +103,9 @@ class Batch(msgspec.Struct, frozen=True):
             gaps=(), is_missing=None, reports=(), states=states and (states[1], states[1])
         )
 
-    def times_of(self, seq: int) -> tuple[Stamp, int]:
+    def times_of(self, event_seq: int) -> tuple[Stamp, int]:
         """Return `hlc` and `stored_ns` of the frame that had a sampled event."""
-        at = bisect_left(self.frame_times, (seq, 0, 0))
+        at = bisect_left(self.frame_times, (event_seq, 0, 0))
         return self.frame_times[at][1:] if at < len(self.frame_times) else (self.hlc, self.stored_ns)
 
     @property
@@ -126,7 +126,7 @@ class Batch(msgspec.Struct, frozen=True):
     def part(self, start: int, stop: int) -> Batch:
         """Return the events from index `start` up to, but not including, `stop`.
 
-        `seen` and the counts of its `findings` are 0 in the result.
+        `seen` and the counts of its `findings` are 0 in the result. The other findings are in every part.
 
         :raises DecodeError: if the sections are malformed or contain too few events
         """

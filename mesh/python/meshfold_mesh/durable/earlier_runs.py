@@ -125,15 +125,17 @@ class EarlierRuns:
         return sender.started or now_ms() >= end_ms
 
     async def fetch(self, scope: Scope, *, waits_offline: bool) -> None:
-        """Wait until `stored` is known. Failures are retried, and are a problem of the scope meanwhile.
+        """Load `stored`. Failures are retried, and are a problem of the scope meanwhile.
 
-        :param waits_offline: whether to wait even while the node is offline, as long as `is_recent`
+        If the node is offline, this returns while `stored` is still None.
+
+        :param waits_offline: whether to wait even then, as long as `is_recent`
         """
         policy_sync = self._routes.log.policy_sync
         text = self._writer.route.text
         problem = f"its input waits until it knows what earlier runs have stored on {text}"
         while self.stored is None and ((waits_offline and self.is_recent) or policy_sync.hears_voters):
-            if await scope.attempt(f"earlier events of {text}", self._fetch, problem=problem):
+            if await scope.attempt(f"earlier events of {text}", self._fetch, problem=problem) is not None:
                 await asyncio.sleep(RETRY_S)
         scope.clear(f"earlier events of {text}")
 

@@ -3,8 +3,8 @@
 A producer numbers its events, and the inlet counts each skipped number as lost. That suffices for frames.
 But a reader also fetches the producer's *retained values*, which are the newest event of each key: when it
 attaches, and again after a loss. Suppose that it has received events 5 and 7, and then fetches 2, 6 and 8.
-Event 2 is from before it attached, so it is only delivered. Event 6 is delivered and no longer counts as
-lost. Event 8 has overtaken its frame, and is left to that frame.
+Event 2 is from before it attached, so it is only delivered. Event 6 is delivered and counted as `refetched`,
+which reports subtract from the lost events. Event 8 has overtaken its frame, and is left to that frame.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class InletFeeder:
             raise
         except (WouldBlock, TaintExceeded):
             # The inlet is full because its readers are slow, or the route does not allow the events' taints.
-            # The events become a gap in the sender's numbers, and count as lost on the link.
+            # The events count as lost once a later frame or tally shows the gap in the sender's numbers.
             self._reject("limit", self._route.text)
         else:
             self._accounts.frames += 1
@@ -111,7 +111,8 @@ class InletFeeder:
         """Push the retained values of a producer into the graph.
 
         :param next_seq: the number from which the producer sends its events in frames
-        :param follows: whether its frames are already delivered as they arrive
+        :param follows: whether its frames are already delivered as they arrive. If not, the caller has
+            removed the values that are in the frames that it has buffered
         """
         # 1. Omit the values that have overtaken their frames. If a frame is lost, they are fetched again.
         events = retained.events
@@ -128,7 +129,7 @@ class InletFeeder:
             next_seq=next_seq,
             taints=(*self.intake.taints, *taints),
         )
-        # 3. The lost events that the graph has now are no longer lost.
+        # 3. Count the lost events that the graph has now.
         self._accounts.refetched(producer, len(lost - self._absent(producer, lost)))
         # 4. The inlet cannot see the loss of the first frames, because it counts from the first that arrives.
         if retained.began is not None:

@@ -402,7 +402,7 @@ class OperatorsTask(Task):
         self.progress = OutputProgress(
             self._graph, wiring.inputs, wiring.reported_outputs, siblings, context.epoch_seed
         )
-        savepoints = Savepoints(self._graph, hooks, actors.exempt, actors.templates)
+        savepoints = Savepoints(self._graph, hooks, actors.skipping_failures, actors.templates)
         listed_under = (*wiring.inputs, *wiring.outputs, *wiring.routes)[0]
         self._attempts = StepAttempts(context, savepoints, hooks, actors.policies, listed_under)
         #: how many results of actors the next step may deliver

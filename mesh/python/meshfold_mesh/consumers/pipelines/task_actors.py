@@ -56,7 +56,7 @@ class TaskActors:
         #: the native templates, which apply their policies by themselves
         self.templates = {actor.number for actor in actors if actor.is_template}
         #: the actors whose failures do not end a step, because they are skipped and not kept
-        self.exempt = [actor.number for actor in actors if actor.on_failure in _WITHOUT_DEAD_LETTERS]
+        self.skipping_failures = [a.number for a in actors if a.on_failure in _WITHOUT_DEAD_LETTERS]
         #: how a step is retried after the failure of an actor that has a policy of its own
         self.policies = {
             actor.number: actor.on_failure if isinstance(actor.on_failure, Retry) else Retry(0)
@@ -65,7 +65,7 @@ class TaskActors:
         }
 
     def start(self) -> None:
-        """Start the actors, unless they are halted. It may take long.
+        """Start the actors, unless they are halted. It may take long. After a failure, discard the graph.
 
         :raises WiringError: with `because="start"`, if the method `start` of an actor has raised
         """

@@ -11,6 +11,7 @@ widen a gap.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from hashlib import blake2b
 from typing import Final
 
 import msgspec
@@ -31,6 +32,10 @@ GAPS_MAX: Final = 64
 OUTAGES_MAX: Final = 256
 #: The reasons that differ from the names of their causes, because they are about the input of a pipeline.
 _REASONS: Final = {"lost": "input_lost", "late_version": "late"}
+
+
+def _hash_of(name: bytes) -> int:
+    return int.from_bytes(blake2b(name, digest_size=7).digest())
 
 
 class _Reported(msgspec.Struct, array_like=True):
@@ -64,8 +69,9 @@ class ReportedGaps(msgspec.Struct, array_like=True):
     #: The gaps with the reason `not_measured`, which are many, and must not displace the others. By producer,
     #: id and route. Beyond `OUTAGES_MAX`, those that have ended are merged into one for each route.
     outages: dict[bytes, _Reported] = {}
-    #: By route: the number of further outages that have not ended, which is above 0, and their merged gap.
-    #: They are kept apart, because a merged gap without an end could never get one.
+    #: By route: the further outages that have not ended, as the sum of the hashes of their names, and their
+    #: merged gap. Each end subtracts its hash, and the gap is removed at 0. A report that is repeated, or an
+    #: end whose start has expired, therefore keeps it open, and cannot end another outage.
     open_outages: dict[str, tuple[int, _Reported]] = {}
 
     def record(self, report: Batch, selection: Selection, device: str | None, superseded_ns: int) -> None:
@@ -103,20 +109,22 @@ class ReportedGaps(msgspec.Struct, array_like=True):
                 self._add(name, replace(new, reason="lost", root=b"") if is_of_mirror else new)
 
     def _record_outage(self, name: bytes, new: _Reported, *, is_selected: bool) -> None:
-        still_open, merged = self.open_outages.pop(new.route, (0, new))
         was_listed = self.outages.pop(name, None) is not None
-        if new.until is not None and not was_listed:
-            # Merged outages have no names, so any unknown end is taken to be that of one of them.
-            still_open -= 1
+        if new.until is not None and not was_listed and new.route in self.open_outages:
+            self._merge_open(new, -_hash_of(name))
         if is_selected and len(self.outages) < OUTAGES_MAX:
             self.outages[name] = new
         elif is_selected and new.until is None:
-            still_open += 1
-            merged.include(new)
+            self._merge_open(new, _hash_of(name))
         elif is_selected:
             self.outages.setdefault(new.route.encode(), new).include(new)
-        if still_open > 0:
-            self.open_outages[new.route] = still_open, merged
+
+    def _merge_open(self, new: _Reported, change: int) -> None:
+        total, merged = self.open_outages.pop(new.route, (0, new))
+        if new.until is None:
+            merged.include(new)
+        if total := (total + change) % 2**63:
+            self.open_outages[new.route] = total, merged
 
     def record_rejection(self, route: str, device: str | None) -> None:
         """Record that a route lacks events of any time, because a frame was rejected."""

@@ -51,7 +51,8 @@ __all__ = ("GAPS_MAX", "REFILL_NS", "GapDetector")
 #: Results wait for missing events until their producer stores a newer frame this much later. By then it has
 #: learned of the loss, and has stored again what its outbox has.
 REFILL_NS: Final = 120 * 10**9
-#: The gaps of a producer that can still be filled, and the ranges of missing events in each.
+#: The gaps of a producer that can still be filled, and the ranges of missing events in each. Beyond these
+#: limits, a gap is forgotten: results stop waiting for it, and it is never reported as filled.
 GAPS_MAX: Final = 16
 ENDS_MAX: Final = 64
 #: A producer that has been writing for this long has a position on its disk, even if it is killed.

@@ -195,8 +195,8 @@ class RouteUsage(Struct):
     def continued_in(self, generation: str, intact: RouteUsage | None = None) -> RouteUsage:
         """Return the usage with which a later generation begins. The old ones must not be used afterwards.
 
-        :param intact: this usage or an earlier version, if the stream still has all its messages. The result
-            is then as if the new generation had counted them
+        :param intact: this usage or an earlier version, if the stream still has all its messages, which
+            then need not be counted again. The count of expired events restarts at 0 in either case
         """
         # 1. Whatever names a message by its number comes from `intact`, which is empty if none is.
         intact = intact or RouteUsage(generation)
