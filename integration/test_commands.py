@@ -211,6 +211,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "token ls",
         "token revoke",
         "upgrade finish",
+        "upgrade offline",
         "upgrade status",
         "grant attenuate",
         "link invite",

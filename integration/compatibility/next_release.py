@@ -10,7 +10,7 @@ import re
 import shutil
 from pathlib import Path
 
-from meshfold_core.record_codec import FIRST_LEVEL, NEWEST_LEVEL
+from meshfold_core.record_codec import NEWEST_LEVEL
 from tools.formats import ROOT, codecs, sources
 
 LEVEL = NEWEST_LEVEL + 1
@@ -54,13 +54,12 @@ class _Patch:
             self.edit(
                 module, "answered_by=", f"response_since={LEVEL}, earlier_responses={earlier}, answered_by="
             )
-        elif codecs()[name].since > FIRST_LEVEL:
+        elif f'Codec("{name}", {kind}' in self.modules[module]:
+            call = rf'(Codec\("{name}", {kind}[^)]*?)(?:, since=\d+)?\)'
+            self.edit(module, call, rf"Versioned\1, since={LEVEL}, earlier={earlier})")
+        else:
             self.edit(module, rf'Codec\(\s+"{name}"', r"Versioned\g<0>")
             self.edit(module, r"since=\d+,(\s+earlier=\[.*)\],", rf"since={LEVEL},\1, *{earlier}],")
-        else:
-            self.edit(
-                module, rf'Codec\("{name}", {kind}', rf"Versioned\g<0>, since={LEVEL}, earlier={earlier}"
-            )
 
 
 def changed_modules() -> dict[str, str]:

@@ -63,10 +63,9 @@ def test_an_event_has_bounds_while_it_describes_one_window(
     assert list(map(hours, results)) == wanted
 
 
-@pytest.mark.parametrize(("level", "wanted"), [(3, (None, 23)), (4, (22, 23))])
-def test_the_start_is_written_only_at_a_level_that_has_it(level: int, wanted: tuple[int | None, int]) -> None:
-    (event,) = unpack_events(HOURS, pack_events([hourly_result(HOURS, 22)], level))
-    assert hours(event) == wanted
+def test_a_packed_event_keeps_its_window() -> None:
+    (event,) = unpack_events(HOURS, pack_events([hourly_result(HOURS, 22)]))
+    assert hours(event) == (22, 23)
 
 
 class RejectsOnce:

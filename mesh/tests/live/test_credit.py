@@ -14,6 +14,7 @@ import pytest
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import FrameRejected
 from meshfold_core.concurrency.scope import Scope
+from meshfold_core.record_codec import NEWEST_LEVEL, with_level, without_level
 from meshfold_mesh.live.credit_receiver import HEARTBEATS_MISSED_MAX, READERS_MAX, RemoteCredit
 from meshfold_mesh.live.credit_sender import CreditSender
 from meshfold_mesh.protocol.records import Credit, decode, encode
@@ -89,9 +90,9 @@ def test_a_reader_that_answers_no_heartbeat_is_given_up_and_places_are_bounded()
     [{"at": -1}, {"events": -1}, {"events": 2**63}, {"payload_bytes": -5}, {"events": "9"}, {"more": 1}],
 )
 def test_a_word_that_is_none_is_refused(change: dict[str, Any]) -> None:
-    document = msgspec.msgpack.decode(encode(word(1, 2, 3), 1)) | change
+    document = msgspec.msgpack.decode(without_level(encode(word(1, 2, 3), NEWEST_LEVEL))) | change
     with pytest.raises(FrameRejected) as caught:
-        decode(msgspec.msgpack.encode(document), Credit)
+        decode(with_level(msgspec.msgpack.encode(document)), Credit)
     assert caught.value.reason == "decode"
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from meshfold.core import errors
 from meshfold.core.errors import FrameRejected, MeshfoldError, SecurityError, TransportTimeout
+from meshfold_core.record_codec import with_level
 from meshfold_mesh.protocol.records import ResponseMessage, decode, encode
 from meshfold_mesh.protocol.remote_errors import ITEMS_MAX, MESSAGE_CHARS_MAX, VALUE_CHARS_MAX
 
@@ -22,7 +23,7 @@ def received(data: bytes) -> MeshfoldError:
 
 def claimed(**record: object) -> MeshfoldError:
     """The error that a node makes of what a peer says."""
-    return received(msgspec.msgpack.encode([b"", record]))
+    return received(with_level(msgspec.msgpack.encode([b"", record])))
 
 
 @pytest.mark.parametrize("name", errors.__all__)

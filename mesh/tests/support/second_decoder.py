@@ -296,7 +296,9 @@ def statement(case: Fields, raw: bytes) -> Fields:
 
 def packet(case: Fields) -> Fields:
     """Decode a packet of the joining endpoint. `before` has the bodies of its earlier deflated segments."""
-    found = named("acknowledgement lagging content", unpacked(bytes.fromhex(case["input"])))
+    raw = bytes.fromhex(case["input"])
+    need(raw.startswith(b"\xc1\x4c\x04"), "decode")
+    found = named("acknowledgement lagging content", unpacked(raw[3:]))
     seen, missing, bitmap = found["acknowledgement"]
     need(0 <= seen <= 2**62 and 0 <= missing <= 2**62 and len(bitmap) <= 128, "decode")
     found["acknowledgement"] = {"seen": seen, "missing": missing, "held": bitmap}

@@ -717,10 +717,7 @@ class Session:
         self.presence.hints.look_soon()
 
     def _is_persistent(self) -> bool:
-        """Return whether this node keeps state on disk.
-
-        Many operator processes can run concurrently, but only one of them keeps state.
-        """
+        """Return whether this node keeps state on disk. Of concurrent operator processes, only one does."""
         me = self.me
         if me.quiet or me.identity.name != OPERATOR:
             return not me.quiet
