@@ -109,6 +109,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """
     files_by_folder: dict[str, dict[Path, int]] = {}
     for item in items:
+        # The workers of a parallel run must agree on the ids, also of the tests that CI does not select.
+        assert " at 0x" not in item.nodeid, f"{item.nodeid} contains an address: give its parameters `ids`"
         files = files_by_folder.setdefault(item.nodeid.partition("/")[0], {})
         files.setdefault(item.path, len(files))
     places = {path: index / len(files) for files in files_by_folder.values() for path, index in files.items()}

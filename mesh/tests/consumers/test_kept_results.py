@@ -38,7 +38,7 @@ async def finding(plant: Plant) -> str:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.parametrize("options", [{}, {"failover": True}, {"partitions": 2, "key_by": line}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"failover": True}, {"partitions": 2, "key_by": line}], ids="-".join)
 async def test_a_backfill_adds_its_windows_and_names_those_that_have_a_result(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
 ) -> None:
