@@ -20,6 +20,7 @@ from meshfold_mesh.protocol.route_rows import FlowRow
 pytestmark = pytest.mark.slow
 
 pytest_plugins = ("pytester",)
+from testing.tests import test_tracker
 
 COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), retention="7d")
 HALVES = mf.route("sensor", "line", "half", schema=mf.Schema.int(), retention="7d")
@@ -218,3 +219,9 @@ def test_the_fixture_needs_no_other_plugin(pytester: pytest.Pytester) -> None:
     )
     result.assert_outcomes(passed=1, failed=2)
     result.stdout.fnmatch_lines(["*had the seed 9*", "*fault*hub disconnected*", "*must be an `async def`*"])
+
+
+@pytest.mark.seeds([7], new=40)
+def test_an_event_that_is_about_to_be_sent_again_is_not_unexplained(seed: int) -> None:
+    """The test of the tutorial ends while its truck reconnects."""
+    simulate(test_tracker.test_a_silent_truck, seed=seed)

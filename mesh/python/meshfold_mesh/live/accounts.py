@@ -172,6 +172,9 @@ class LiveAccounts:
             waiting = max(0, tally.sent_seq - last_seq) if producer in keyless.producers else 0
             pending = min(tally.pending + waiting, offered - have)
             lost = _with_reasons(lost, tally.dropped, unseen=offered - have - pending)
+            if not tally.sent_seq:
+                # After an outage, the producer holds the frames that it will send again.
+                pending = max(pending, offered - counters.delivered - sum(lost.values()) + head)
         offered += head
         unknown = min(lost.get("link_loss", 0), keyless.discarded)
         if unknown:

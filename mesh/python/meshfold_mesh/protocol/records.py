@@ -67,7 +67,7 @@ class Tally(msgspec.Struct, array_like=True, frozen=True):
     #: first sequence number offered to the bridge; 0 if there is none
     first_seq: Count
     offered: Count
-    #: last sequence number handed to the transport; 0 if there is none
+    #: last sequence number handed to the transport; 0 if there is none, or frames are to be resent
     sent_seq: Count
     pending: Count
     dropped: Annotated[dict[_ShortText, Count], msgspec.Meta(max_length=24)]
