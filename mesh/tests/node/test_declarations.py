@@ -189,7 +189,7 @@ async def test_a_reader_declares_nothing_and_the_commands_say_so(simulated_mesh:
     assert rejected.code and "the durable consumer pager would not get" in rejected.err
     await handler.close()
     await mesh.command("consumer unregister pager --yes")
-    await mesh.command(f"route publish {route.text} 1")
+    await mesh.command(f"route publish {route.text} -15")
     conflict = await mesh.command(f"route publish {route.text} 1 --schema float", check=False)
     assert conflict.code and "with the schema int" in conflict.err
     await mesh.command(f"route purge {route.text} --yes")

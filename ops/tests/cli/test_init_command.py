@@ -91,6 +91,8 @@ def test_beside_a_joined_node_the_issuer_of_its_mesh_is_found_and_never_anothers
     with pytest.raises(ConfigError, match=re.escape(f"--context {runs['plant'].path}")):
         issuing_context(str(member.path))
     assert issuing_context("other").path == runs["other"].path
+    monkeypatch.setenv("MESHFOLD_CONTEXT", str(runs["plant"].path))
+    assert issuing_context(None).path == runs["plant"].path
 
 
 def test_a_place_for_it_that_is_not_there_is_refused_before_a_mesh_is_made(tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.member.context import Context
 
@@ -9,11 +11,11 @@ __all__ = ("issuing_context",)
 
 
 def issuing_context(which: str | None) -> Context:
-    """Return the named context, or the one on this machine that has the issuer of the newest mesh.
+    """Return the named context, or else the one with the issuer of `MESHFOLD_CONTEXT` or the running mesh.
 
     :raises ConfigError: if there is no context, or it has no issuer
     """
-    chosen = Context.load(which)
+    chosen = Context.load(which or os.environ.get("MESHFOLD_CONTEXT"))
     if chosen.authority_dir is not None:
         return chosen
     holders = [

@@ -477,7 +477,8 @@ def watch(
     call.run(operation)
 
 
-@app.command()
+# A negative number is not an option.
+@app.command(context_settings={"ignore_unknown_options": True})
 @on_mesh
 def publish(
     call: Invocation,
