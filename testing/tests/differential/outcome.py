@@ -158,8 +158,10 @@ class Outcome:
         # No site starts a rewind at another.
         is_rewound = name in self.rewound if name == COPY else bool(self.plan.rewinds) and name != REPLAY
         taints -= {_PARTIAL, _EARLY, *[_RECOMPUTED] * is_rewound}
-        if name.startswith("live") and any(allowances.refilled(self.plan)):
-            # Each node that has run a task refills its own part of the outputs.
+        has_lookup = any(stage.kind == "lookup" for stage in self._stages(name))
+        if (name.startswith("live") or has_lookup) and any(allowances.refilled(self.plan)):
+            # Each node that has run a task refills its own part of the outputs. A lookup depends on the order
+            # between its routes, which a refill does not keep.
             taints.discard("ORDER_POSSIBLY_OUT_OF_ORDER")
         for what, rows in self._wrong_rows(name).items():
             if rows:
