@@ -194,9 +194,8 @@ def create_mesh_of_one_host(plant: Plant, host: str, name: str) -> None:
     plant.power_on(host)
     folder = "/var/lib/meshfold/node"
     server = f"nats://10.78.0.{ADDRESSES[host]}:4222"
-    plant.run(
-        host, "#", f"meshfold init --state-dir {folder} --mesh {name} --key-file root.key --nats {server}"
-    )
+    keys = "--key-file root.key --recovery-key-file recovery.key"
+    plant.run(host, "#", f"meshfold init --state-dir {folder} --mesh {name} {keys} --nats {server}")
     plant.run(host, "#", f"meshfold node install --nats-config {folder}/nats-server.conf")
 
 
