@@ -336,10 +336,22 @@ class _Fleet:
             await asyncio.sleep(first_s - time.time())
             await asyncio.to_thread(station.join, self._centre)
             await self._wait_for_row("rollups", _next_window_s(), f"device = '{station.name}'")
-        await self._rewind(self._centre, "totals")
-        await self._wait_for_rewinds()
         await self._wait_for_row("revenue", _next_window_s(), "NOT provisional")
-        await asyncio.to_thread(self._centre.meshfold, "route", "accept-loss", "--yes")
+        await self._accept_losses()
+
+    async def _accept_losses(self) -> None:
+        """Wait until `status` suggests accepting a loss, and follow it until it stops."""
+
+        def follow_status() -> bool:
+            findings = "\n".join(_findings(self._centre))
+            log(findings)
+            commands = re.findall(r"`meshfold (\w+ accept-loss[^`]*)`", findings)
+            for command in commands[:1]:
+                log(f"{command}: {self._centre.meshfold(*command.split(), '--yes')}")
+            return bool(commands)
+
+        await until_empty("status names no loss", lambda: not follow_status())
+        await until_empty("status names a further loss", follow_status)
 
     async def _correct_a_tariff(self) -> None:
         """Bill both sites at a wrong price, and correct it while the link is down."""
