@@ -157,9 +157,7 @@ class _Fleet:
         await asyncio.to_thread(self._start_sites, database, otlp_url)
         await self._start_office()
         await self._start_stations(stations)
-        await until_empty(
-            "the island has no tariff", lambda: not _stored_events(self._island, "office/flow/tariffs@water")
-        )
+        await until_empty("the island has no tariff", self._island_lacks_tariffs)
         self._loggers.start()
         self._started = time.monotonic()
         for station in self._stations:
@@ -216,6 +214,12 @@ class _Fleet:
             for station in self._stations:
                 station.write_log()
             await asyncio.sleep(READING_EVERY_S)
+
+    def _island_lacks_tariffs(self) -> bool:
+        try:
+            return not _stored_events(self._island, "office/flow/tariffs@water")
+        except AssertionError:  # the command fails until the link has declared the route
+            return True
 
     async def inject_faults(self) -> None:
         begun = time.monotonic()
