@@ -82,7 +82,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def voter_changes(wanted: Sequence[str | None], responds: Mapping[str, bool]) -> list[tuple[str, str]]:
-    """Return the steps (`add` or `remove`, name) from the present voters to the wanted ones.
+    """Return the steps (the command of `meshfold voter`, name) from the present voters to the wanted ones.
 
     :param wanted: the node of each pod; None if the pod has not reported it.
         Then no voter is removed, because it may be that node.
@@ -90,7 +90,7 @@ def voter_changes(wanted: Sequence[str | None], responds: Mapping[str, bool]) ->
     """
     added = [("add", name) for name in wanted if name is not None and name not in responds]
     extra = [] if None in wanted else [name for name in responds if name not in wanted]
-    return added + [("remove", name) for name in sorted(extra, key=responds.__getitem__)]
+    return added + [("rm", name) for name in sorted(extra, key=responds.__getitem__)]
 
 
 def gone_members(
