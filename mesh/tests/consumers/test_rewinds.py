@@ -23,6 +23,7 @@ ALARMS = mf.route("plant/line/alarms", bool, retention="7d")
 COPIES = mf.route("plant/line/copies", int, retention="7d")
 LATE = mf.route("plant/line/late", int, retention="7d")
 OUTPUTS: tuple[mf.Route[Any], ...] = (SUMS, ALARMS, RESULTS, COPIES)
+WIDTH_NS = 4 * 10**9
 YESTERDAY = datetime(2029, 12, 31, tzinfo=UTC)
 MODES: tuple[dict[str, Any], ...] = ({}, {"failover": True}, {"partitions": 2})
 
@@ -138,10 +139,11 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
         assert [event for event in after if event.route == SUMS][-1].id not in partial
         return
     assert Counter(map(row, again)) == Counter(row(event) for event in before if event.time >= since_ns)
-    # Late readings taint some results, but the rewind taints no further ones.
-    assert {row(event) for event in again if event.id in partial} == {
-        row(event) for event in before if event.time >= since_ns and Taint.STATE_PARTIAL in event.taints
-    }
+    # A sum is tainted only if its window lacks a late reading, and an alarm only after such a window.
+    lacking = {(event.key, event.time // WIDTH_NS) for event in await plant.source.history(LATE)}
+    for event in (event for event in again if event.id in partial):
+        windows = [window for key, window in lacking if key == event.key and window <= event.time // WIDTH_NS]
+        assert windows if event.route == ALARMS else event.route == SUMS and event.time // WIDTH_NS in windows
     assert Counter(map(row, after)) == expected
     by_id = {event.id: event for event in after}
     assert all(by_id[event.parents[-1]].time == event.time for event in again if event.route == ALARMS)
