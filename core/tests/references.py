@@ -64,7 +64,7 @@ class _TimeWindows(ABC):
         self.grace = grace
         self.result = result
         self.watermarks = Watermarks(out_of_orderness)
-        #: by key, the last ns of its last result
+        #: by key, the time up to which its windows are closed
         self.final: dict[str | None, float] = defaultdict(lambda: -inf)
         #: by last ns and key
         self.open: dict[tuple[int, str | None], list[Entry]] = {}
@@ -101,6 +101,9 @@ class Windows(_TimeWindows):
         if ends and ends[-1] <= closed:
             return False
         passed = max(min(closed, self.watermarks.of(entry.key) - self.grace), self.final[entry.key])
+        if ends and ends[0] <= passed:
+            # These windows stay closed when a source joins.
+            self.final[entry.key] = passed
         for end in (end for end in ends if end > passed):
             self.open.setdefault((end, entry.key), []).append(entry)
         return True
