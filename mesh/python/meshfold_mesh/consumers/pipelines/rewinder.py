@@ -57,8 +57,9 @@ class Rewinder:
         #: Whether this run has to end, and the offset at which the next one then starts.
         self._is_restarting = False
         self._next_offset: ReaderOffset | None = None
-        #: When the replay ran out of events, by the clock of the event loop.
+        #: When the replay ran out of events, by the clock of the event loop, and how many it had taken.
         self._drained_at: float | None = None
+        self._drained_events = 0
         self._reported_ns = 0
         self._has_read_backlog = asyncio.Event()
 
@@ -308,8 +309,11 @@ class Rewinder:
 
     def _check_rewind(self, rewind: Rewind) -> None:
         self._report_if_slow(rewind)
-        if not self._inputs.is_replayed(rewind):
+        if self._steps.taken != self._drained_events:
+            # New entries must not restart the wait, because they may never pause.
             self._drained_at = None
+            self._drained_events = self._steps.taken
+        if not self._inputs.is_replayed(rewind):
             return
         now = self._context.scope.loop.time()
         self._drained_at = self._drained_at or now
