@@ -345,17 +345,17 @@ class _Fleet:
 
     async def _accept_losses(self) -> None:
         """Wait until `status` suggests accepting a loss, and follow it until it stops."""
+        await until_empty("status names no loss", lambda: not self._accept_a_loss())
+        await until_empty("status names a further loss", self._accept_a_loss)
 
-        def follow_status() -> bool:
-            findings = "\n".join(_findings(self._centre))
-            log(findings)
-            commands = re.findall(r"`meshfold (\w+ accept-loss[^`]*)`", findings)
-            for command in commands[:1]:
-                log(f"{command}: {self._centre.meshfold(*command.split(), '--yes')}")
-            return bool(commands)
-
-        await until_empty("status names no loss", lambda: not follow_status())
-        await until_empty("status names a further loss", follow_status)
+    def _accept_a_loss(self, cause: str = "") -> bool:
+        """Accept the first loss of which `status` says some words. Return whether it has named one."""
+        findings = "\n".join(finding for finding in _findings(self._centre) if cause in finding)
+        log(findings)
+        commands = re.findall(r"`meshfold (\w+ accept-loss[^`]*)`", findings)
+        for command in commands[:1]:
+            log(f"{command}: {self._centre.meshfold(*command.split(), '--yes')}")
+        return bool(commands)
 
     async def _correct_a_tariff(self) -> None:
         """Bill both sites at a wrong price, and correct it while the link is down."""
@@ -440,6 +440,8 @@ class _Fleet:
 
     async def check_status(self) -> None:
         def unexpected() -> list[str]:
+            # A consumer that also had late events has named its loss only after its rewind.
+            self._accept_a_loss("a producer was retired")
             findings = [finding for mesh in self._files for finding in _findings(mesh)]
             # A rewind can begin between an expired entry and the copy that a restarted station has sent.
             findings = [
