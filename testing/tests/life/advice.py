@@ -85,15 +85,16 @@ class AdviceFollower:
         self._history.advice.append(Advice(finding, output, tuple(remaining), before, after, accepted))
         return remaining
 
-    async def wait_for_rewinds(self) -> None:
-        """Wait until no consumer is rewinding, or is about to."""
+    async def wait_for_rewinds(self) -> bool:
+        """Wait until no consumer is rewinding, or is about to. Return False after `REWIND_S`."""
         end_s = self._mesh.elapsed_s + REWIND_S
         pause_s = PAUSE_S
         while self._mesh.elapsed_s < end_s:
             await self._mesh.advance(pause_s)
             pause_s = min(2 * pause_s, CLEAR_S / 2)
             if "rewind" not in (await self._mesh.command("consumer ls")).out:
-                return
+                return True
+        return False
 
     async def _run(self, finding: Finding) -> str:
         """Run the command of a finding, and return what it has printed."""

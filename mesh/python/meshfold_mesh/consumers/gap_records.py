@@ -112,10 +112,11 @@ class _Record(msgspec.Struct, array_like=True):
         )
 
     def repeats(self, other: _Record) -> bool:
-        """Return whether it has the cause, the place and the end of another record, and these identify it."""
+        """Return whether it has the cause and the place of another record, and its end or its first part."""
         is_same = (self.cause, self.route, self.device) == (other.cause, other.route, other.device)
         is_identified = self.until_ns < END_OF_TIME_NS or bool(self.device)
-        return is_same and is_identified and self.until_ns == other.until_ns
+        is_first_part = 0 < self.since_ns == other.since_ns and self.until_ns < other.until_ns
+        return is_same and is_identified and (self.until_ns == other.until_ns or is_first_part)
 
 
 class GapRecords(msgspec.Struct, array_like=True):
@@ -215,6 +216,12 @@ class GapRecords(msgspec.Struct, array_like=True):
             record = _Record(DENIED, route, "", 0, END_OF_TIME_NS, now_ns, "filled", END_OF_TIME_NS)
             self.records.setdefault(f"{DENIED} {route}".encode(), record)
 
+    def expire_denied(self, route: str, expired_ns: int) -> None:
+        """Record that no rewind finds the denied events of a route, if they were stored before a time."""
+        record = self.records.get(f"{DENIED} {route}".encode())
+        if record is not None and record.state == "filled" and record.seen_ns <= expired_ns:
+            record.state = "open"
+
     def include(self, others: Iterable[GapRecords]) -> None:
         """Take over the records of the tasks whose keys this one may get."""
         for other in others:
@@ -245,7 +252,7 @@ class GapRecords(msgspec.Struct, array_like=True):
         """
         for name, record in list(self.records.items()):
             is_pending = has_predecessors and record.is_late and record.since_ns >= since_ns
-            if record.state == "accepted" or is_pending:
+            if record.state == "accepted" or is_pending or (record.cause, record.state) == (DENIED, "open"):
                 continue
             if record.since_ns >= since_ns or record.cause == DENIED:
                 del self.records[name]

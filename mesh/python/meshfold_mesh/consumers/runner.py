@@ -334,6 +334,8 @@ class TaskRunner(ABC):
         stored = [route for route in definition.outputs if route.has_history] or definition.inputs
         expired_ns = min((_expired_ns(route, now_ns) for route in stored), default=now_ns)
         records = self.commands.gaps
+        for route in definition.inputs if records.records else ():
+            records.expire_denied(route.text, _expired_ns(route, now_ns))
         has_missed = (
             records.missed(self.counters) > 0
             and self.counters.get(LOSS_TIMES["missed"], 0) * 10**9 > expired_ns

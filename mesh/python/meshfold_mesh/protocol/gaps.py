@@ -66,6 +66,11 @@ class GapRow(Record, frozen=True):
         """The cause in words."""
         return _CAUSES.get(self.cause, self.cause)
 
+    def follows_from(self, upstream: GapRow) -> bool:
+        """Return whether it has the cause and the device of a gap upstream, and does not precede it."""
+        is_same = (self.cause, self.device) == (upstream.cause, upstream.device)
+        return is_same and (self.until_ns is None or upstream.since_ns <= self.until_ns)
+
     @property
     def place(self) -> str:
         """A phrase such as ` of truck-2 in truck-2/engine/fuel from 2030-01-01T00:03:00Z`."""

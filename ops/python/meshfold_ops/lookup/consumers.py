@@ -308,10 +308,14 @@ async def accept_gaps(node: Node, *, route: str = "", consumer: ConsumerName | N
     affected = {tag for row in accepted for tag in row.outputs}
     while further := {tag for _, row in rows if affected & {*row.inputs} for tag in row.outputs} - affected:
         affected |= further
+    causes = [gap for row in accepted for gap in (row.gaps.rows if row.gaps else ())]
     for name, row in rows:
-        # A gap that a rewind can correct is not a consequence of this loss.
         gaps = [gap for gap in (row.gaps.rows if row.gaps else ()) if route_tag(gap.route) in affected]
-        for own in {gap.route for gap in gaps} - {gap.route for gap in gaps if gap.state == "filled"}:
+        # A rewind corrects a filled gap, unless its events were lost upstream.
+        correctable = {
+            gap.route for gap in gaps if gap.state == "filled" and not any(map(gap.follows_from, causes))
+        }
+        for own in {gap.route for gap in gaps} - correctable:
             accepted += filter(None, [await accept(name, row, own)])
     return sorted({row.consumer for row in accepted})
 

@@ -57,6 +57,7 @@ class _Fleet:
         )
         incidents = dice.sample(kinds, dice.randint(1, 3))
         self._is_brief = self._expiry in incidents or dice.random() < 0.15
+        self._may_lose_stored = self._is_brief or self._wipe in incidents
         self._has_prices = self._late_price in incidents or dice.random() < 0.2
         self._has_times = self._backfill in incidents or dice.random() < 0.4
         self._may_replay = self._new_centre not in incidents
@@ -208,6 +209,8 @@ publishes = ["billing/>"]
     async def _kill(self, meter: str) -> None:
         self._mesh.kill(meter)
         self._recording.remove(meter)
+        if self._may_lose_stored:
+            self._billing.vanished.add(meter)
 
     def _retirement(self, step: int) -> None:
         meter = self._take_meter(for_good=True)
@@ -376,8 +379,10 @@ publishes = ["billing/>"]
         for consumer in billing.consumers:
             if consumer == CHECK or not billing.tables[consumer].upstream:
                 await mesh.command(f"consumer rewind {consumer} --yes")
-        await advice.wait_for_rewinds()
-        billing.after_rewind = await advice.findings()
+        assert await advice.wait_for_rewinds(), "a rewind does not end"
+        # A rewind over expired input can report an accepted loss again.
+        findings = await advice.findings()
+        billing.after_rewind = [own for own in findings if not (self._is_brief and own.verb == "accept-loss")]
         billing.outcomes.append(await self._rows())
         mesh.record(f"rows: {_text(billing.outcomes[0])}")
         mesh.record(f"rows after a further rewind: {_text(billing.outcomes[1])}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from testing.tests.life.model.history import Advice, Billing, Finding, History, Loss, Row, RowId, Rows
@@ -33,10 +33,10 @@ def is_same(followed: Finding, later: Finding) -> bool:
     return later.subject == followed.subject and (later.verb == followed.verb or later.text == followed.text)
 
 
-def expected_rows(billing: Billing) -> dict[RowId, int]:
-    """Return the sums of what the meters have recorded."""
+def expected_rows(billing: Billing, without: Collection[str] = ()) -> dict[RowId, int]:
+    """Return the sums of what the meters have recorded, except for some."""
     sums = Counter[RowId]()
-    for reading in billing.readings:
+    for reading in (own for own in billing.readings if own.meter not in without):
         prices = [
             own for own in billing.prices if own.meter == reading.meter and own.time_ns <= reading.time_ns
         ]
@@ -67,7 +67,7 @@ def _check_billing(billing: Billing, followed: list[Advice]) -> Iterator[Violati
             elif not billing.may_lose:
                 yield Violation("needless loss", row_id.table, f"{detail}, all of which are stored")
     seen = [*(advice.before or {} for advice in followed), *billing.outcomes]
-    yield from _check_marks(expected, seen)
+    yield from _check_marks(expected, expected_rows(billing, billing.vanished), seen)
     for finding in (advice.finding for advice in followed):
         if finding.device is not None and billing.suspects and finding.device not in billing.suspects:
             yield Violation(
@@ -90,14 +90,16 @@ def _covers(billing: Billing, loss: Loss, row_id: RowId) -> bool:
     )
 
 
-def _check_marks(expected: dict[RowId, int], seen: list[Rows]) -> Iterator[Violation]:
-    """A row loses its mark only by becoming right."""
+def _check_marks(
+    expected: dict[RowId, int], of_others: dict[RowId, int], seen: list[Rows]
+) -> Iterator[Violation]:
+    """A row loses its mark only by becoming right, or right for the meters that have not vanished."""
     marked: set[RowId] = set()
     for rows in seen:
         for row_id, row in rows.items():
             if row.is_marked:
                 marked.add(row_id)
-            elif row_id in marked and row.value != expected.get(row_id):
+            elif row_id in marked and row.value not in (expected.get(row_id), of_others.get(row_id)):
                 yield Violation(
                     "mark removed", row_id.table, f"{row_id} is {row}, not {expected.get(row_id)}"
                 )
