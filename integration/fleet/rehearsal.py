@@ -341,6 +341,9 @@ class _Fleet:
             await asyncio.to_thread(station.join, self._centre)
             await self._wait_for_row("rollups", _next_window_s(), f"device = '{station.name}'")
         await self._wait_for_row("revenue", _next_window_s(), "NOT provisional")
+        # Totals that were final before the new gateway has joined get their taint from a rewind.
+        await asyncio.to_thread(self._run_suggested_rewinds, self._centre)
+        await self._wait_for_rewinds()
         await self._accept_losses()
 
     async def _accept_losses(self) -> None:
@@ -348,9 +351,9 @@ class _Fleet:
         await until_empty("status names no loss", lambda: not self._accept_a_loss())
         await until_empty("status names a further loss", self._accept_a_loss)
 
-    def _accept_a_loss(self, cause: str = "") -> bool:
-        """Accept the first loss of which `status` says some words. Return whether it has named one."""
-        findings = "\n".join(finding for finding in _findings(self._centre) if cause in finding)
+    def _accept_a_loss(self) -> bool:
+        """Accept the first loss that `status` names. Return whether it has named one."""
+        findings = "\n".join(_findings(self._centre))
         log(findings)
         commands = re.findall(r"`meshfold (\w+ accept-loss[^`]*)`", findings)
         for command in commands[:1]:
@@ -382,19 +385,21 @@ class _Fleet:
     async def _rewind(self, mesh: Centre, consumer: str) -> None:
         """Wait until `status` suggests a rewind of a consumer, and run all that it suggests."""
 
-        def follow_status() -> bool:
-            findings = "\n".join(_findings(mesh))
-            commands = sorted(set(re.findall(r"`meshfold (consumer rewind [^`]+)`", findings)))
-            if not any(command.split()[2] == consumer for command in commands):
-                return False
-            log(findings)
-            for command in commands:
-                log(f"{command}: {mesh.meshfold(*command.split(), '--yes')}")
-                if command.split()[2] == "alarms":
-                    self._add_expired_alarm_states()
-            return True
+        what = f"status suggests no rewind of {consumer}"
+        await until_empty(what, lambda: not self._run_suggested_rewinds(mesh, consumer))
 
-        await until_empty(f"status suggests no rewind of {consumer}", lambda: not follow_status())
+    def _run_suggested_rewinds(self, mesh: Centre, consumer: str | None = None) -> bool:
+        """Return False, and run none, unless one of them is for the consumer."""
+        findings = "\n".join(_findings(mesh))
+        commands = sorted(set(re.findall(r"`meshfold (consumer rewind [^`]+)`", findings)))
+        if consumer is not None and not any(command.split()[2] == consumer for command in commands):
+            return False
+        log(findings)
+        for command in commands:
+            log(f"{command}: {mesh.meshfold(*command.split(), '--yes')}")
+            if command.split()[2] == "alarms":
+                self._add_expired_alarm_states()
+        return True
 
     def _add_expired_alarm_states(self) -> None:
         """After a rewind, the oldest retained roll-up of a station has no predecessor to compare with."""
@@ -440,8 +445,6 @@ class _Fleet:
 
     async def check_status(self) -> None:
         def unexpected() -> list[str]:
-            # A consumer that also had late events has named its loss only after its rewind.
-            self._accept_a_loss("a producer was retired")
             findings = [finding for mesh in self._files for finding in _findings(mesh)]
             # A rewind can begin between an expired entry and the copy that a restarted station has sent.
             findings = [

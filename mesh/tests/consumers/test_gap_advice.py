@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.testing import SimulatedMesh, simulate
+from meshfold.testing import GatewayApp, SimulatedMesh, simulate
 
 pytestmark = pytest.mark.slow
 
@@ -370,5 +370,36 @@ def test_status_names_the_rewind_for_a_gap_that_a_new_gateway_has_filled(tmp_pat
         assert "of site-1" in finding.text and await follow(mesh, finding) == "rewind"
         assert not await findings(mesh)
         assert await rows(mesh, BILLS) == [10] * 5
+
+    simulate(scenario, rules=MAY_REPLAY, grace="30d")
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_a_rewind_taints_the_totals_of_the_time_without_a_gateway(tmp_path: Path, is_replaced: bool) -> None:
+    """A retirement alone taints the results at once, so it needs no rewind."""
+    (file := tmp_path / "gateway.toml").write_text(GATEWAY)
+
+    async def centre(node: mf.Node, stop: asyncio.Event) -> None:
+        fleet = node.pipe(KWH).key_by(lambda _: "fleet")
+        fleet.tumbling_window("1h", aggregate=mf.sum_()).into(TOTALS, name="totals")
+        node.pipe(KWH).tumbling_window("1h", aggregate=mf.sum_()).into(BILLS, name="bills")
+
+    async def scenario(mesh: SimulatedMesh) -> None:
+        *_, other = await mesh.start(("centre", centre), ("site-1", file), "site-2")
+        async for hour in hours(mesh, range(8)):
+            await other.publish(KWH.of("site-2"), 1, until="broker")
+            if hour == 2:
+                mesh.kill("site-1")
+                await mesh.command("node retire site-1")
+            if hour == 5 and is_replaced:
+                await mesh.replace("site-1", GatewayApp(file))
+            if mesh.is_running("site-1"):
+                mesh.gateway("site-1").source("logger").send(10, key="meter", time=time.time_ns())
+        verbs: list[str] = []
+        while found := await findings(mesh):
+            verbs.append(await follow(mesh, found[0]))
+        assert sorted(verbs) == ["accept-loss"] * 2 + ["rewind"] * is_replaced
+        after = ["marked"] * 3 + [11] if is_replaced else [1] * 4
+        assert (await rows(mesh, TOTALS))[:7] == [11, "marked", "marked", *after]
 
     simulate(scenario, rules=MAY_REPLAY, grace="30d")

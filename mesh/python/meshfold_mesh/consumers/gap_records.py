@@ -86,6 +86,9 @@ class _Record(msgspec.Struct, array_like=True):
     def continue_from(self, known: _Record) -> None:
         """Take over what an earlier record of the same gap knows."""
         self.since_ns = min(self.since_ns, known.since_ns)
+        if self.until_ns < self.since_ns:
+            # A gap that is filled completely ends before it begins.
+            self.until_ns = known.until_ns
         self.marked_ns = known.marked_ns
         self.result_ns = known.result_ns
         if self.cause == "dead_letter":
@@ -172,6 +175,14 @@ class GapRecords(msgspec.Struct, array_like=True):
             record.state = "accepted"
         self.records[name] = record
         self._merge()
+
+    def state_of(self, name: bytes, gap: Gap) -> str | None:
+        """Return the state of the record of a gap, or else of one with its cause and its end."""
+        same = (
+            own for own in self.records.values() if (own.cause, own.until_ns) == (gap.cause, gap.until_ns)
+        )
+        known = self.records.get(name + gap.id.to_bytes(8)) or next(same, None)
+        return known and known.state
 
     def _stored_ns(self, late: _Record) -> int:
         """Return when a late event was stored. One that is redriven is as old as its dead letter."""

@@ -13,6 +13,7 @@ from meshfold_mesh.base.producer_keys import ProducerKey, producer_key, producer
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords
+from meshfold_mesh.consumers.pipelines.combined_results import CombinedResults
 from meshfold_mesh.consumers.pipelines.lookback import assigns_times
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
@@ -53,6 +54,7 @@ class GapRecorder:
         self._name_of = name_of
         self._now_ns = now_ns
         self._inputs = RouteFinder(spec.inputs)
+        self._combined = CombinedResults(graph, spec.outputs if spec.is_stateful else ())
         self._recomputes = rewind is not None and not rewind.is_silent
         replay = backfill or rewind
         self._began_ns = 0 if replay is None else replay.began_ns
@@ -64,6 +66,7 @@ class GapRecorder:
         gaps = take_gaps(self._graph)
         if not self._spec.is_stateful:
             return
+        self._combined.add(outputs)
         routes = self._routes({tag for tag, *_ in gaps}) if gaps else {}
         keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self._task.keeps_late_events()
         live = {route.tag for route in self._spec.live_inputs}
@@ -83,7 +86,7 @@ class GapRecorder:
             is_own = gap.root == producer
             if is_published and not (keeps_late and is_own and gap.cause == "late"):
                 is_stored = is_own and gap.cause in LATE and tag not in live and self._is_awaited(gap)
-                self.add(name, gap, routes.get(tag), is_stored=is_stored)
+                self.add(name, gap, routes.get(tag), is_stored=is_stored or self._lacks_taints(name, gap))
         self._add_marks(outputs)
         self._records.drop_harmless()
 
@@ -99,11 +102,18 @@ class GapRecorder:
         """Return whether a replay waits for late events. It does not for the times of an unset clock."""
         return late.until_ns is None or late.until_ns >= CLOCK_SET_NS or assigns_times(self._graph)
 
+    def _lacks_taints(self, name: ProducerKey, gap: Gap) -> bool:
+        """Return whether the gap of a replacement has come after results that a rewind would taint."""
+        if gap.cause != "retired" or gap.since_ns is None or gap.until_ns is None:
+            return False
+        state = self._records.state_of(name, gap)
+        return state == "filled" if state else self._combined.precede(gap.since_ns, gap.until_ns)
+
     def add(self, name: ProducerKey, gap: Gap, route: Route[Any] | None, *, is_stored: bool) -> None:
         """Record one gap.
 
         :param name: its route and its producer. It is empty if the gap has none
-        :param is_stored: whether the input has its events
+        :param is_stored: whether the input has its events, or a rewind helps for another reason
         """
         finding: Finding = "repeated" if self._recomputes else "stored" if is_stored else "missing"
         device = self._device(gap, route)
