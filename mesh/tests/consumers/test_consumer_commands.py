@@ -93,10 +93,12 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(
     job.error = lambda number: KeyError("no price") if number == 2 else None
     await job.start()
     events = await job.store(1, 2, 3)
-    await job.has_done(1, 3)
-    assert await job.listed() == IDLE | {"lag": 1}
+    # A sink writes in order, and a handler only for each key.
+    blocked = [3] if job.kind == "sink" else []
+    await job.has_done(*{1, 3}.difference(blocked))
+    assert await job.listed() == IDLE | {"lag": 1 + len(blocked)}
     await job.command(f"skip --event {events[1].id}")
-    await job.has_done()
+    await job.has_done(*blocked)
     assert await job.listed() == IDLE | {"dead": 1}
     too_late = await job.command(f"skip --event {events[0].id}", check=False)
     assert too_late.code == 1 and "has already processed the event" in too_late.json["refusal"]

@@ -94,7 +94,8 @@ async def test_a_device_transfers_only_what_the_broker_has_lost(
         lose_entry(mesh, TRACES, 100_000)
     else:
         await lose_end(mesh, 0.05)
-    await mesh.advance(50)
+    # A device at the low reporting rate learns of a loss within a minute.
+    await mesh.advance(110)
     assert (mesh.network_bytes(truck) - before) // 100_000 == (loss != "of another device")
     await check_store(mesh, TRACES, traces)
 

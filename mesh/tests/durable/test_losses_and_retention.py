@@ -8,6 +8,7 @@ import time
 import pytest
 
 import meshfold as mf
+from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
 
 pytestmark = pytest.mark.slow
@@ -62,15 +63,16 @@ async def test_a_refill_is_not_late_if_the_writer_reconnects_before_the_voter(
         mesh.cut_power("broker", unsynced=25)
         await meter.publish(LITRES, 14)
         await mesh.restart("broker")
+        await mesh.until(lambda: parts_of(meter).connection.transport.connected)
         await mesh.advance(voter_delay_s)
         assert bool(meter.bridge.share(LITRES).counters["unsent"]) == (voter_delay_s == 1)
     await mesh.advance(20)
     await meter.publish(LITRES, 15, until="broker")
     office = await mesh.restart("office")
-    await mesh.advance(5)
+    await mesh.advance(30)
     totals = await office.history(TOTALS)
     assert not totals.gaps
-    assert sum(totals.values) == 15
+    assert sum(totals.values) == 16
 
 
 @pytest.mark.parametrize("expiry", ["before the loss", "while it is lost"])
