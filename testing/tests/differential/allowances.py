@@ -6,11 +6,12 @@ All times are seconds since the start of the plan.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
 from math import inf
 from typing import Final, NamedTuple
 
 from testing.tests.differential.link_plan import link_node
-from testing.tests.differential.oracle import INVALID, METERS, Stage
+from testing.tests.differential.oracle import INVALID, METERS, Row, Stage, results
 from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS, delay_s
 from testing.tests.differential.plan import HOME, STEP_S, UNDECLARED, VICTIM, WATCHED_S, Fault, Plan, Reading
 
@@ -118,6 +119,7 @@ def gaps(plan: Plan) -> Iterator[Span]:
 def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
     """Yield the readings that may come after their results, because no reader could know of their origin."""
     has_join = any(stage.kind == "join" for stage in stages)
+    before = list(takewhile(lambda stage: stage.kind in ("map", "filter"), stages))
     for device in plan.clocks if is_shared(plan, stages) or has_join else ():
         begin_s, end_s = _outage(plan, device)
         replaced = (own for own in plan.frame if isinstance(own, Fault) and own[1:] == ("replace", device))
@@ -132,6 +134,9 @@ def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
                 stored_s = own.at_s
             if plan.declared_sides(device):
                 stored_s = min(stored_s, begin_s)
+            if plan.layout == "shared keys" and not results(before, [Row(None, own.key, 0, own.value)], []):
+                # A reading that is filtered out does not tell the next stage who writes its key.
+                continue
             if own.event_s < known_s.setdefault(origin, stored_s + plan.slack_s + plan.lead_s):
                 yield Span(device, own.event_s, own.event_s)
 
@@ -157,13 +162,22 @@ def follows_store(stages: Sequence[Stage]) -> bool:
     return first is not None and first.kind == "buckets" and not first.out_of_orderness_s
 
 
+def unpaced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
+    """Yield the unannounced readings for which `process` fires timers at once, ahead of a later timer."""
+    timed = [stage for stage in stages if stage.kind not in _STATELESS]
+    if follows_store(timed) and any(stage.kind in TIMERS for stage in timed[1:]):
+        yield from unannounced(plan, stages)
+
+
 def never_announced(plan: Plan) -> Iterator[Span]:
     """Yield the readings that were lost before their origin had stored anything, or anything of their key."""
     if plan.loss in ("retire", "replace", "restore"):
         yield from (gap for gap in gaps(plan) if gap.since_s == -inf or _is_restored_unseen(plan))
     # Without a device, only a stored reading says that a key belongs to a writer. That matters only if
     # another writer, or the other input of a join, gives the key a result.
-    if plan.layout == "shared keys" or (plan.layout != "fleet" and len(plan.timed_sides) > 1):
+    # It also matters if the known keys of a source are ahead, because its gap begins at their watermark.
+    is_ahead = plan.layout == "source" and "ahead" in plan.clocks.values()
+    if plan.layout == "shared keys" or is_ahead or (plan.layout != "fleet" and len(plan.timed_sides) > 1):
         lost = _lost(plan)
         stored = set[tuple[int, str | None]]()
         for own in _readings(plan, VICTIM):
@@ -183,7 +197,7 @@ def _is_restored_unseen(plan: Plan) -> bool:
 
 def _lost(plan: Plan) -> list[Reading]:
     """Return the readings that are lost on their way to the store, or with the outbox of their device."""
-    if plan.loss == "lose":
+    if plan.loss in ("lose", "reject"):
         return [step for step in plan.frame if isinstance(step, Reading) and step.side == 0]
     if plan.loss not in ("retire", "replace", "restore"):
         return []

@@ -22,6 +22,7 @@ from testing.tests.differential.allowances import (
     refilled,
     unannounced,
     unannounced_failures,
+    unpaced,
 )
 from testing.tests.differential.oracle import SECOND, Row, Stage, results
 from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS
@@ -186,6 +187,8 @@ class Outcome:
         if (is_reported or has_dead_letter) and (not is_replayed or follows_store(stages)):
             readings = unannounced if is_reported else unannounced_failures
             late = affected(plan, stages, readings(plan, stages))
+        if is_reported and name == REPLAY and follows_store(stages):
+            late += affected(plan, stages, refilled(plan))
         late += gaps if is_reported and plan.loss == "step clock" else []
         # After its clock is set back, the other keys of a device are ahead, so `debounce` waits for nothing.
         has_debounce = any(stage.kind in ("debounce", "alarm") for stage in stages)
@@ -194,7 +197,7 @@ class Outcome:
             self._due(_row(event) for event in events if taint in event.taints and not event.provisional)
             for taint in (_PARTIAL, _EARLY)
         )
-        exempt = late + affected(plan, stages, never_announced(plan))
+        exempt = late + affected(plan, stages, (*never_announced(plan), *unpaced(plan, stages)))
         last = {(event.producer, event.result_id): event for event in events if event.result_id is not None}
         marked = {row[:3] for row in partial}
 
