@@ -182,7 +182,7 @@ class GapRecords(msgspec.Struct, array_like=True):
             own for own in self.records.values() if (own.cause, own.until_ns) == (gap.cause, gap.until_ns)
         )
         known = self.records.get(name + gap.id.to_bytes(8)) or next(same, None)
-        return known and known.state
+        return None if known is None else known.state
 
     def _stored_ns(self, late: _Record) -> int:
         """Return when a late event was stored. One that is redriven is as old as its dead letter."""
