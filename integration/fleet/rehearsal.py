@@ -341,24 +341,22 @@ class _Fleet:
             await asyncio.to_thread(station.join, self._centre)
             await self._wait_for_row("rollups", _next_window_s(), f"device = '{station.name}'")
         await self._wait_for_row("revenue", _next_window_s(), "NOT provisional")
-        # Totals that were final before the new gateway has joined get their taint from a rewind.
-        await asyncio.to_thread(self._run_suggested_rewinds, self._centre)
-        await self._wait_for_rewinds()
-        await self._accept_losses()
+        await until_empty("status names no loss", lambda: not self._follow_status())
+        await until_empty("status names a further loss", self._follow_status)
 
-    async def _accept_losses(self) -> None:
-        """Wait until `status` suggests accepting a loss, and follow it until it stops."""
-        await until_empty("status names no loss", lambda: not self._accept_a_loss())
-        await until_empty("status names a further loss", self._accept_a_loss)
+    def _follow_status(self) -> bool:
+        """Run the rewinds that `status` suggests, or else accept a loss. Return False if nothing is left.
 
-    def _accept_a_loss(self) -> bool:
-        """Accept the first loss that `status` names. Return whether it has named one."""
-        findings = "\n".join(_findings(self._centre))
+        Totals that were final before a new gateway has joined get their taint from such a rewind.
+        """
+        centre = self._centre
+        if "rewind" in centre.meshfold("consumer", "ls") or self._run_suggested_rewinds(centre):
+            return True
+        findings = "\n".join(_findings(centre))
         log(findings)
-        commands = re.findall(r"`meshfold (\w+ accept-loss[^`]*)`", findings)
-        for command in commands[:1]:
-            log(f"{command}: {self._centre.meshfold(*command.split(), '--yes')}")
-        return bool(commands)
+        for command in re.findall(r"`meshfold (\w+ accept-loss[^`]*)`", findings)[:1]:
+            log(f"{command}: {centre.meshfold(*command.split(), '--yes')}")
+        return "has gaps" in findings
 
     async def _correct_a_tariff(self) -> None:
         """Bill both sites at a wrong price, and correct it while the link is down."""
@@ -389,10 +387,10 @@ class _Fleet:
         await until_empty(what, lambda: not self._run_suggested_rewinds(mesh, consumer))
 
     def _run_suggested_rewinds(self, mesh: Centre, consumer: str | None = None) -> bool:
-        """Return False, and run none, unless one of them is for the consumer."""
+        """Return False, and run none, unless there is one for the consumer, or for any."""
         findings = "\n".join(_findings(mesh))
         commands = sorted(set(re.findall(r"`meshfold (consumer rewind [^`]+)`", findings)))
-        if consumer is not None and not any(command.split()[2] == consumer for command in commands):
+        if not any(consumer in (None, command.split()[2]) for command in commands):
             return False
         log(findings)
         for command in commands:
