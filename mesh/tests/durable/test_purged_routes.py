@@ -44,6 +44,9 @@ async def test_neither_the_producer_nor_a_refill_stores_purged_events_again(
     if end != "none":
         edge = await mesh.restart("edge")
     await publish(edge, 4)
+    if end == "none":
+        # At the low reporting rate, it takes that long to learn of the purge.
+        await mesh.advance(60)
     assert await stored(mesh) == [4]
     mesh.wipe_broker()
     assert await stored(mesh) == [4]

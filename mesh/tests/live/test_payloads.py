@@ -44,9 +44,9 @@ from meshfold_security import Identity
 
 pytestmark = pytest.mark.slow
 
-SCANS = route("edge", "lidar", "scans", schema=Schema.bytes(), lazy_bytes=2**24)
+SCANS = route("edge", "lidar", "scans", schema=Schema.bytes(), lazy_bytes=2**30)
 STORED_SCANS = SCANS.with_options(retention="7d")
-RELAYED = route("hub", "lidar", "scans", schema=Schema.bytes(), lazy_bytes=2**24)
+RELAYED = route("hub", "lidar", "scans", schema=Schema.bytes(), lazy_bytes=2**30)
 DATA = random.Random(1).randbytes(2 * CHUNK_BYTES + 17)
 
 
