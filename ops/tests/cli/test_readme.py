@@ -42,7 +42,7 @@ def printed_by_the_program(lines: int) -> list[float]:
 def test_the_program_prints_the_mean_and_its_next_run_continues_the_window(mesh: LocalMesh) -> None:
     with mesh.node("hub"):
         assert printed_by_the_program(1) == [872.0]
-        (line,) = re.findall(r"`(meshfold why --route .*?)`", README)
+        (line,) = re.findall(r"`\.venv/bin/(meshfold why --route .*?)`", README)
         causes = subprocess.check_output([sys.executable, "-m", *line.split()], text=True)
         assert re.findall(r" = (\S+)", causes) == ["872.0", "870.0", "871.0", "875.0"]
         # A window that began empty would have only one result.
