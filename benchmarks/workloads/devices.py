@@ -88,7 +88,7 @@ class Floor(_Sender):
 
     def _write(self, entry: bytes, number: int) -> None:
         os.pwrite(self._log.fileno(), entry, number % 1024 * BLOCK_BYTES)
-        os.fdatasync(self._log.fileno())
+        getattr(os, "fdatasync", os.fsync)(self._log.fileno())
 
     def send(self, value: Reading) -> None:
         self._count += 1
