@@ -1,7 +1,7 @@
 """`CombinedResults`: the final, untainted results of the windows that combine devices.
 
-These stop waiting for a device when it is retired. So the gap that its replacement states arrives after them,
-and only a rewind taints them.
+Such a window stops waiting for a device when that is retired. If a replacement then reports a gap, the result
+is already final, and only a rewind taints it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def _combines_devices(dependencies: Dependencies, output: Route[Any]) -> bool:
 
 
 class CombinedResults:
-    """The event times of those of one run."""
+    """The event times of these results since the task has started. They are not saved."""
 
     def __init__(self, graph: Graph, outputs: Sequence[Route[Any]]) -> None:
         dependencies = Dependencies(graph)
@@ -49,5 +49,5 @@ class CombinedResults:
         ]
 
     def precede(self, since_ns: int, until_ns: int) -> bool:
-        """Return whether some came before a gap that concerns them, and that the last checkpoint has."""
+        """Return whether a gap of the last checkpoint has arrived after results that it affects."""
         return since_ns <= self._earlier_ns or any(since_ns <= ns <= until_ns for ns in self._last_ns)
