@@ -50,6 +50,8 @@ def test_the_program_of_the_readme(arm: str, machine: Machine) -> None:
 
 
 def test_the_gateway_of_the_readme(arm: str, machine: Machine, unused_tcp_port: int) -> None:
+    """It runs without a mesh."""
+    del machine.environ["MESHFOLD_CONTEXT"]
     port = str(unused_tcp_port)
     gateway = first_block_of_readme("toml").replace("5020", port)
     # By default, the first file takes five minutes.
@@ -58,9 +60,8 @@ def test_the_gateway_of_the_readme(arm: str, machine: Machine, unused_tcp_port: 
     (command,) = re.findall(r"\$ (meshfold network run .*)", (CHECKOUT / "README.md").read_text())
     machine.start(arm, "-m", *command.replace("5020", port).split())
     file = wait_for(lambda: min(machine.folder.rglob("*.parquet"), default=None), machine.logs, EMULATED_S)
-    machine.ask("route", "export", "gateway/line-7/means", "export.parquet")
-    written = polars.read_parquet(file)["value"].to_list()
-    assert written and set(written) <= set(polars.read_parquet(machine.folder / "export.parquet")["value"])
+    rows = polars.read_parquet(file).to_dicts()
+    assert rows and all(row["key"] == "press-1" and 830 <= row["value"] <= 910 for row in rows)
 
 
 def test_a_pipeline_fails_over_between_the_architectures(arm: str, machine: Machine, tmp_path: Path) -> None:
