@@ -296,6 +296,12 @@ def test_a_right_history_has_no_violation() -> None:
     assert judge(valid_history()) == []
 
 
+def test_a_size_that_rises_and_falls_does_not_keep_growing() -> None:
+    history = valid_history()
+    history.sizes = {"days": [{"files": size} for size in (1, 5, 2, 3, 4, 6)]}
+    assert judge(history) == []
+
+
 @pytest.mark.parametrize("name", SPOILERS)
 def test_a_spoilt_history_has_its_violation(name: str) -> None:
     history = valid_history()

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import pairwise
 from typing import Final
 
 from testing.tests.life.model.delivery import unexplained
 from testing.tests.life.model.history import History
 from testing.tests.life.model.violation import CATCH_UP_S, Violation
 
-#: A size keeps growing if it has grown with each of so many repetitions, up to the last one.
+#: A size keeps growing if it has reached a new maximum in each of so many repetitions, up to the last one.
 REPETITIONS: Final = 3
 
 
@@ -26,11 +25,12 @@ def check_recovery(history: History) -> Iterator[Violation]:
 
 
 def growing(measures: list[dict[str, int]]) -> dict[str, list[int]]:
-    """Return the last sizes of all that keeps growing."""
+    """Return the sizes of all that keeps growing."""
     if len(measures) <= REPETITIONS:
         return {}
-    last = {name: [measure.get(name, 0) for measure in measures[-REPETITIONS - 1 :]] for name in measures[-1]}
-    return {name: sizes for name, sizes in last.items() if all(a < b for a, b in pairwise(sizes))}
+    series = {name: [measure.get(name, 0) for measure in measures] for name in measures[-1]}
+    last = range(-REPETITIONS, 0)
+    return {name: sizes for name, sizes in series.items() if all(sizes[at] > max(sizes[:at]) for at in last)}
 
 
 def behind(history: History) -> list[str]:
