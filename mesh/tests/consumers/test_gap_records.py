@@ -50,6 +50,7 @@ def test_a_late_event_that_a_rewind_drops_again_is_open() -> None:
     assert states(records) == ["open"]
 
 
+@pytest.mark.slow
 @given(st.integers(1, 1000), st.sets(st.integers(0, 3 * RECORDS_MAX), max_size=3))
 def test_merged_records_cover_every_gap_that_is_not_accepted(devices: int, accepts: set[int]) -> None:
     records = GapRecords()

@@ -62,6 +62,7 @@ async def works(mesh: SimulatedMesh, api: Node, secret: str) -> bool:
         return False
 
 
+@pytest.mark.slow
 async def test_the_listed_commands_end_all_that_a_stolen_laptop_has_created(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -130,6 +131,7 @@ async def test_an_accomplice_hides_nothing_by_accepting_or_by_being_removed(
     assert not await warnings_of(mesh) and not (await retire(mesh, "laptop"))["remaining"]
 
 
+@pytest.mark.slow
 async def test_stolen_ends_every_kind_of_token_and_grant(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     await mesh.apply(RULES)

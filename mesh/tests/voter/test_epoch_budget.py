@@ -79,6 +79,7 @@ def test_two_budgets_last_as_long_as_the_manual_says() -> None:
 
 
 @pytest.mark.mesh(voters=("a", "b", "c"))
+@pytest.mark.slow
 async def test_a_restore_repairs_a_mesh_whose_leader_has_raised_every_epoch_as_far_as_it_could(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
