@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from mesh.tests.support.node_parts import parts_of
-from mesh.tests.support.separate_folders import founded
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.separate_folders import Machines, founded
 from mesh.tests.support.stolen_keys import accepted_keys
+from meshfold.core.errors import GrantDenied
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.broker_keys import BrokerKeys, KeyGeneration
 from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.transport.broker import EmbeddedServer
+from meshfold_mesh.voter.grants.account_updates import update_outdated_servers
 from meshfold_mesh.voter.grants.broker_key_rotation import HANDOVER_S
 
 pytestmark = pytest.mark.slow
@@ -130,6 +135,57 @@ async def test_a_real_server_rejects_the_keys_of_the_removed_founder_also_after_
             tmp_path / "server", stolen.accounts, port=machines.server.port
         )
         await wait_for_rotation()
+
+
+@pytest.mark.parametrize("outdated", [("account", "system"), ("account",), ("system",)], ids="+".join)
+async def test_one_check_updates_a_real_server_that_no_client_has_used_yet(
+    tmp_path: Path, outdated: tuple[str, ...]
+) -> None:
+    """The server loads an account at its first login, and skips an update of it until then."""
+    machines = Machines(tmp_path, ["hub"])
+    machines.server.stop()
+    stolen = steal(tmp_path / "hub", tmp_path)
+    authority = machines.authority("hub")
+    generations = (*authority.broker_keys().generations, KeyGeneration.of(bytes(32)))
+    authority.use_broker_keys(BrokerKeys(generations, signing=1, oldest=1, version=1))
+    old_jwts = {f"{name}_jwt": getattr(stolen.accounts, f"{name}_jwt") for name in outdated}
+    machines.server = EmbeddedServer.start(tmp_path / "server", replace(authority.accounts, **old_jwts))
+    try:
+        await update_outdated_servers(machines.context("hub"), authority)
+        # The update of the system account can end its own login, so it is not confirmed.
+        while await accepted_keys(stolen, machines.server.url) == {"system"}:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert await accepted_keys(authority, machines.server.url) == ALL
+        assert not await accepted_keys(stolen, machines.server.url)
+    finally:
+        machines.server.stop()
+
+
+async def test_a_follower_that_updates_a_server_keeps_the_revoked_logins(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    """In a cluster, its update reaches all servers, and the leader would not notice."""
+    mesh = simulated_mesh
+    await add_voters(mesh, "hub-2", "hub-3", "hub-4")
+    await mesh.command(f"voter rm hub-4 --key-file {mesh.root_key}")
+    await mesh.advance(HANDOVER_S + 10)
+    guest = await mesh.start("guest")
+    login = parts_of(guest).connection.transport._login
+    await mesh.stop("guest")
+    await mesh.command("node retire guest")
+    await mesh.advance(10)
+    voters = {name: node for name in ("hub", "hub-2", "hub-3") if (node := mesh.node(name))}
+    follower = next(name for name, node in voters.items() if not control_of(node).leads)
+    mesh.cut_power("broker", *(voters.keys() - {follower}))
+    mesh.launch("broker")
+    await mesh.advance(5)
+    await mesh.until(lambda: is_logged_in(voters[follower]), 10)
+    transport = NatsTransport(URL, name="guest", login=login, inbox_prefix="_MF.guest")
+    try:
+        with pytest.raises(GrantDenied, match="it was retired"):
+            await transport.connect()
+    finally:
+        await transport.close()
 
 
 async def test_a_node_that_starts_with_its_narrow_login_and_no_voter_logs_in_later(

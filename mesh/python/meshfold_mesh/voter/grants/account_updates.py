@@ -33,12 +33,35 @@ async def update_accounts(context: Context, authority: AuthorityFolder) -> bool:
 async def update_outdated_servers(context: Context, authority: AuthorityFolder) -> None:
     """Update each reachable server that rejects the current keys, because it has an old configuration.
 
-    Any voter does this, since the voters cannot elect a leader before they can log in.
+    Any voter does this, since the voters cannot elect a leader before they can log in. Both accounts are
+    checked, because a server can have missed the update of either.
     """
     if context.login is None and (authority.broker_keys().signing or authority.recovery_login()):
         for url in context.url.split(","):
             with contextlib.suppress(TransportClosed, TransportTimeout):
-                await _update(context, authority, url, only_outdated=True)
+                # This comes first: a server skips updates of an account until a client tries to log in.
+                is_current = await _accepts_members(context, authority, url)
+                await _update(context, authority, url, only_outdated=is_current)
+
+
+async def _accepts_members(context: Context, authority: AuthorityFolder, url: str) -> bool:
+    """Return whether the server accepts the current signing key of the mesh's account."""
+    inbox = _new_inbox()
+    login = authority.store_login(inbox).over(context.tls)
+    transport = NatsTransport(url, name="issuer", login=login, inbox_prefix=inbox)
+    try:
+        await transport.connect()
+    except TransportClosed as error:
+        if not error.fields.get("login"):
+            raise
+        return False
+    finally:
+        await transport.close()
+    return True
+
+
+def _new_inbox() -> str:
+    return f"_MF.issuer-{os.urandom(8).hex()}"
 
 
 def _logins(authority: AuthorityFolder, inbox: str) -> Iterator[Login]:
@@ -51,7 +74,7 @@ def _logins(authority: AuthorityFolder, inbox: str) -> Iterator[Login]:
 
 
 async def _update(context: Context, authority: AuthorityFolder, url: str, *, only_outdated: bool) -> bool:
-    inbox = f"_MF.issuer-{os.urandom(8).hex()}"
+    inbox = _new_inbox()
     rejections: list[TransportClosed] = []
     for login in _logins(authority, inbox):
         transport = NatsTransport(url, name="issuer", login=login.over(context.tls), inbox_prefix=inbox)

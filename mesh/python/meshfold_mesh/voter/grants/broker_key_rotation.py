@@ -124,6 +124,7 @@ class BrokerKeyRotation:
         saved = self._control.log.state.values.get(ROTATION_KEY)
         if saved is None:
             return
+        await self._revoker.follow_log()
         rotation = _ROTATION.decode(saved.value)
         if saved.version != self._installed:
             await self._control.fetch_enrol_key()

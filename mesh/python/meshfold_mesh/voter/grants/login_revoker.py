@@ -68,6 +68,8 @@ class LoginRevoker:
         self._log = control.log
         #: the term in which this voter last took the revoked logins from the log
         self._term = 0
+        #: the version of the revoked logins that it last took as a follower
+        self._followed = 0
         self._clock_check = clock_check
         self._wake = asyncio.Event()
         #: whether the servers have the newest account
@@ -120,6 +122,18 @@ class LoginRevoker:
             await asyncio.to_thread(self._authority.load_revoked, raw)
             self._pushed = not self._authority.revokes_logins
         self._term = term
+
+    async def follow_log(self) -> None:
+        """As a follower, copy the revoked logins from the log to the accounts in this voter's folder.
+
+        Otherwise its update of an outdated server would undo them, on all servers of a cluster.
+        """
+        saved = self._log.state.values.get(LOGINS_KEY)
+        if saved is None or saved.version == self._followed or self._control.leads or self._changing.locked():
+            return
+        async with self._changing:
+            await asyncio.to_thread(self._authority.load_revoked, zlib.decompress(saved.value))
+            self._followed = saved.version
 
     async def end_logins(self, until_s: Mapping[Identity, int]) -> None:
         """Revoke the logins that members received until a Unix time in seconds.
