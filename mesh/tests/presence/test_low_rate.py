@@ -93,6 +93,17 @@ async def test_status_queries_it_only_while_it_has_a_problem(
     assert is_low(meter)
 
 
+@pytest.mark.parametrize("error", ["-2d", "-10m", "+30s", "+1h"])
+async def test_its_wrong_clock_shows_within_two_minutes(
+    simulated_mesh: SimulatedMesh, meter: mf.Node, monkeypatch: pytest.MonkeyPatch, error: str
+) -> None:
+    mesh = simulated_mesh
+    monkeypatch.setattr("meshfold_ops.cli.status.HEALTHY_QUERIED_MAX", 0)
+    with mesh.set_clock("meter", error):
+        await mesh.advance("2m")
+        assert any("the clock of meter" in line for line in (await mesh.status()).problems)
+
+
 async def test_it_requests_keys_only_from_a_new_leader_and_does_not_become_dormant(
     simulated_mesh: SimulatedMesh, queries: Counter[tuple[str, str, str]], meter: mf.Node
 ) -> None:

@@ -129,7 +129,7 @@ async def _publish_limits(world: World, node: Node) -> None:
         if len(limits) < world.limits:
             limit = Limit(world.now(), 100 * (len(limits) + 1))
             limits.append(limit)
-            node.bridge.graph.publish(LIMITS, records.Limit(limit.grams))
+            limit.time_ns = node.bridge.graph.publish(LIMITS, records.Limit(limit.grams)).time
             with contextlib.suppress(MeshfoldError):
                 await bridge.reached("broker")
                 limit.durable_at = world.now()

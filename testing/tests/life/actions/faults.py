@@ -95,8 +95,8 @@ async def fill_disk(plant: Plant, dice: Random) -> None:
 async def set_clock(plant: Plant, dice: Random) -> None:
     name = dice.choice(plant.apps)
     error = dice.choice(("-2d", "-10m", "+30s", "+1h"))
-    # An error that has nothing refused is found only by the comparison of each minute.
-    shows = None if error == "+30s" else name
+    # It can take a minute to find an error that causes no rejection, or one at the low reporting rate.
+    shows = None if error == "+30s" or name in plant.gateways else name
     with plant.trouble("wrong clock", shows=shows), plant.mesh.set_clock(name, error):
         await a_while(plant, dice)
 

@@ -61,6 +61,8 @@ class Limit:
     at: float
     grams: int
     durable_at: float | None = None
+    #: its event time
+    time_ns: int = 0
 
 
 class Handled(NamedTuple):

@@ -151,24 +151,22 @@ def _check_values(history: History, consumer: str, rows: list[Handled]) -> Itera
 
 
 def _check_joins(history: History, consumer: str, rows: list[Handled]) -> Iterator[Violation]:
-    """A reading meets the limit that was stored when it was published, or a later one."""
+    """A reading meets the limit for its event time that was stored when it was published, or a later one."""
     for row in rows:
         if row.limit is None:
             continue
         published_at = history.readings[row.reading].at
         stored = [
-            limit.grams
+            (limit.time_ns, limit.grams)
             for limit in history.limits
             if limit.durable_at is not None
             and limit.durable_at < published_at
+            and limit.time_ns <= row.time_ns
             # After a wipe, producers store their events again in any order.
             and not any(limit.at < wiped_at for wiped_at in history.store_damaged_at)
         ]
-        allowed = [
-            grams
-            for grams in (0, *(limit.grams for limit in history.limits))
-            if grams >= max(stored, default=0)
-        ]
+        _, lowest = max(stored, default=(0, 0))
+        allowed = [grams for grams in (0, *(limit.grams for limit in history.limits)) if grams >= lowest]
         if row.limit not in allowed:
             yield Violation(
                 "wrong join", consumer, f"reading {row.reading} met {row.limit}, and none of {allowed}"
