@@ -13,11 +13,14 @@ from unittest.mock import patch
 from benchmarks.workloads.bench import Comparison
 from mesh.tests.support.large_fleet import GRACE, RULES, VOTERS, run_fleet
 from meshfold.testing import SimulatedMesh, simulate
+from meshfold_ops.cli.status import HEALTHY_QUERIED_MAX
 from meshfold_testing.machine.event_loop import EventLoop
 
 __all__ = ("measure",)
 
 DEVICES: Final = 10_000
+#: In a smaller fleet, `status` would query the light devices, which do not hear their own heartbeats.
+QUICK_DEVICES: Final = HEALTHY_QUERIED_MAX + 1
 
 
 class _Turns:
@@ -49,7 +52,7 @@ def measure(*, quick: bool) -> list[Comparison]:
         turns.record(loop.process.machine.name, time.thread_time() - start_s)
 
     async def run(mesh: SimulatedMesh) -> None:
-        totals = await run_fleet(mesh, 6 if quick else DEVICES, turns.begin)
+        totals = await run_fleet(mesh, QUICK_DEVICES if quick else DEVICES, turns.begin)
         assert totals.computed == totals.published and not totals.taints, totals
 
     with patch.object(EventLoop, "take_turn", timed_turn):
