@@ -445,7 +445,7 @@ def test_api_workers_share_a_service_and_need_tls(chart: Chart) -> None:
 
 def test_a_worker_with_its_own_image_does_not_get_the_common_digest(chart: Chart) -> None:
     spec = pods(chart.render(FULL))["Deployment", f"{RELEASE}-meshfold-web"]
-    assert spec["containers"][0]["image"] == "registry.example/web:0.4.0"
+    assert spec["containers"][0]["image"] == "registry.example/web:0.5.0"
 
 
 def test_the_servers_are_placed_like_the_voters_unless_they_have_their_own_values(chart: Chart) -> None:
