@@ -101,6 +101,7 @@ async def test_the_listed_commands_end_all_that_a_stolen_laptop_has_created(
     await mesh.command("node rm laptop")
 
 
+@pytest.mark.slow
 async def test_an_accomplice_hides_nothing_by_accepting_or_by_being_removed(
     simulated_mesh: SimulatedMesh,
 ) -> None:

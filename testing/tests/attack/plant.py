@@ -58,6 +58,8 @@ meter = ["meter-*"]
 
 #: The address of an honest party's route, as a level of a key in the control log.
 HONEST_ROUTE: Final = re.compile(rf"/read\.logical\.({CENTRE}|{'|'.join(METERS)})\.[\w.]+/")
+#: The key of the centre's own record of a rewind.
+CENTRE_REWIND: Final = re.compile(rf"durable/superseded/read\.logical\.{CENTRE}\.[\w.]+/{CENTRE}")
 
 #: By what was observed.
 Results = dict[str, Any]
@@ -79,6 +81,8 @@ class Plant:
         self._seen = defaultdict[str, set[tuple[str | None, int]]](set)
         #: the start of a window, in the time of the mesh
         self._start_s = self._start_ns = 0
+        #: whether the operator has rewound the shared consumer, and with it the centre's pipelines
+        self.has_rewound = False
 
     async def start(self) -> None:
         await self.mesh.start((CENTRE, self._centre))
@@ -201,6 +205,7 @@ class Plant:
         for command in (f"consumer unregister {LINE}", f"consumer rewind {SHARED_LINE}"):
             if f"`meshfold {command}`" in status:
                 await self.mesh.command(f"{command} --yes")
+                self.has_rewound |= "rewind" in command
 
     async def rewound(self) -> list[str]:
         """Return the centre's consumers that have applied a command."""
@@ -218,6 +223,7 @@ class Plant:
             for key in control_of(hub).log.state.values
             if any(name in key for name in (CENTRE, *METERS, *CONSUMERS))
             and (HONEST_ROUTE.search(key) or not any(name in key for name in attacker))
+            and not (self.has_rewound and CENTRE_REWIND.fullmatch(key))
         ]
         return sorted(set(keys))
 

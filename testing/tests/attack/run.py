@@ -82,7 +82,8 @@ def run(sender: str, seed: int, *, attacks: bool = True) -> Outcome:
             await plant.wait_until(RESUME_S - 1)
             await plant.follow_status()
         await plant.measure(RESUME_S, END_S)
-        await plant.wait_until(END_S + 1)
+        # After a rewind, the last total can wait for a progress report.
+        await plant.wait_until(END_S + (WIDTH_S if plant.has_rewound else 1))
         results = await plant.results(RESUME_S, END_S - WIDTH_S)
         results["records of the voters"] = plant.records(names)
         first = SHARED_LINE if sender == "runner" else f"own-sums --node {CENTRE}"

@@ -43,6 +43,11 @@ def test_no_result_waits_for_a_removed_site(seed: int) -> None:
     check("site", seed)
 
 
+@pytest.mark.soak
+def test_the_others_work_after_the_rewind_of_a_checkpoint_that_the_attacker_has_written() -> None:
+    check("runner", 4300026)
+
+
 def test_each_kind_of_entry_that_a_producer_may_state_is_drawn() -> None:
     records = Records(Random(1))
     records.add("", "name")
