@@ -374,8 +374,11 @@ def test_status_names_the_rewind_for_a_gap_that_a_new_gateway_has_filled(tmp_pat
     simulate(scenario, rules=MAY_REPLAY, grace="30d")
 
 
+@pytest.mark.parametrize("restarts", [True, False])
 @pytest.mark.parametrize("is_replaced", [True, False])
-def test_a_rewind_taints_the_totals_of_the_time_without_a_gateway(tmp_path: Path, is_replaced: bool) -> None:
+def test_a_rewind_taints_the_totals_of_the_time_without_a_gateway(
+    tmp_path: Path, is_replaced: bool, restarts: bool
+) -> None:
     """A retirement alone taints the results at once, so it needs no rewind."""
     (file := tmp_path / "gateway.toml").write_text(GATEWAY)
 
@@ -390,8 +393,12 @@ def test_a_rewind_taints_the_totals_of_the_time_without_a_gateway(tmp_path: Path
             await other.publish(KWH.of("site-2"), 1, until="broker")
             if hour == 2:
                 mesh.kill("site-1")
+                if restarts:
+                    await mesh.restart("centre")
                 await mesh.command("node retire site-1")
             if hour == 5 and is_replaced:
+                if restarts:
+                    await mesh.restart("centre")
                 await mesh.replace("site-1", GatewayApp(file))
             if mesh.is_running("site-1"):
                 mesh.gateway("site-1").source("logger").send(10, key="meter", time=time.time_ns())

@@ -6,12 +6,13 @@ is already final, and only a rewind taints it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import window_before_ns
@@ -19,6 +20,9 @@ from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import batch_events
 
 __all__ = ("CombinedResults",)
+
+_PART: Final = "combined results"
+_RECORD: Final = VersionedCodec("pipeline.combined_results", int, since=4)
 
 
 def _combines_devices(dependencies: Dependencies, output: Route[Any]) -> bool:
@@ -28,18 +32,28 @@ def _combines_devices(dependencies: Dependencies, output: Route[Any]) -> bool:
 
 
 class CombinedResults:
-    """The event times of these results since the task has started. They are not saved."""
+    """The event times of these results. The newest one is saved with the checkpoint."""
 
-    def __init__(self, graph: Graph, outputs: Sequence[Route[Any]]) -> None:
+    def __init__(self, graph: Graph, outputs: Sequence[Route[Any]], saved: Mapping[str, bytes]) -> None:
         dependencies = Dependencies(graph)
         self._routes = {route.address: route for route in outputs if _combines_devices(dependencies, route)}
         #: the newest of the earlier checkpoints, and all of the last one
-        self._earlier_ns = ALL_TIMES
+        self._earlier_ns = _RECORD.decode(saved[_PART]) if _PART in saved else ALL_TIMES
         self._last_ns: list[int] = []
+
+    @property
+    def _newest_ns(self) -> int:
+        return max([self._earlier_ns, *self._last_ns])
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """Its contribution to a checkpoint."""
+        newest_ns = self._newest_ns
+        return {} if newest_ns == ALL_TIMES else {_PART: _RECORD.encode(newest_ns, level=NEWEST_LEVEL)}
 
     def add(self, outputs: Sequence[OutputBatch]) -> None:
         """Record the outputs of a checkpoint."""
-        self._earlier_ns = max([self._earlier_ns, *self._last_ns])
+        self._earlier_ns = self._newest_ns
         self._last_ns = [
             event.time
             for output in outputs

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from meshfold_core.graph import Graph
@@ -30,6 +30,7 @@ _OFFLINE: Final = "offline"
 class GapRecorder:
     """The recorder of one run.
 
+    :param saved: the parts of the checkpoint from which it continues
     :param rewind: the rewind that it replays
     """
 
@@ -41,6 +42,7 @@ class GapRecorder:
         task: Task,
         records: GapRecords,
         offset: SavedOffset,
+        saved: Mapping[str, bytes],
         rewind: Rewind | None,
         backfill: Rewind | None,
         name_of: Callable[[bytes], str],
@@ -54,9 +56,11 @@ class GapRecorder:
         self._name_of = name_of
         self._now_ns = now_ns
         self._inputs = RouteFinder(spec.inputs)
-        self._combined = CombinedResults(graph, spec.outputs if spec.is_stateful else ())
         self._recomputes = rewind is not None and not rewind.is_silent
         replay = backfill or rewind
+        # A replay finds the old gaps again, and only its own results can precede them.
+        earlier = saved if replay is None else {}
+        self.combined = CombinedResults(graph, spec.outputs if spec.is_stateful else (), earlier)
         self._began_ns = 0 if replay is None else replay.began_ns
         #: The run publishes no results from before this time.
         self._since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
@@ -66,7 +70,7 @@ class GapRecorder:
         gaps = take_gaps(self._graph)
         if not self._spec.is_stateful:
             return
-        self._combined.add(outputs)
+        self.combined.add(outputs)
         routes = self._routes({tag for tag, *_ in gaps}) if gaps else {}
         keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self._task.keeps_late_events()
         live = {route.tag for route in self._spec.live_inputs}
@@ -107,7 +111,7 @@ class GapRecorder:
         if gap.cause != "retired" or gap.since_ns is None or gap.until_ns is None:
             return False
         state = self._records.state_of(name, gap)
-        return state == "filled" if state else self._combined.precede(gap.since_ns, gap.until_ns)
+        return state == "filled" if state else self.combined.precede(gap.since_ns, gap.until_ns)
 
     def add(self, name: ProducerKey, gap: Gap, route: Route[Any] | None, *, is_stored: bool) -> None:
         """Record one gap.

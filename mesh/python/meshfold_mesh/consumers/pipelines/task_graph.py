@@ -193,6 +193,7 @@ class TaskGraph:
             task=self.task,
             records=self.commands.gaps,
             offset=self.offset,
+            saved=saved,
             rewind=rewind,
             backfill=self.backfill,
             name_of=name_of,
@@ -441,6 +442,7 @@ class TaskGraph:
             **self.commands.parts,
             **head.parts,
             **self.closed.parts,
+            **self.recorder.combined.parts,
             **self.offset.capture(offset, whole=whole),
         }, outputs
 
