@@ -204,10 +204,16 @@ class GapRecords(msgspec.Struct, array_like=True):
         """Whether `add_mark` can have an effect."""
         return any(own.can_be_marked for own in self.records.values())
 
-    def add_mark(self, device: str, time_ns: int, now_ns: int) -> None:
-        """Record a final result that is tainted `STATE_PARTIAL`."""
-        for own in self.records.values():
-            if own.since_ns <= time_ns and own.applies_to(device) and own.can_be_marked:
+    def add_mark(self, device: str, time_ns: int, now_ns: int, *, is_recomputed: bool = False) -> None:
+        """Record a final result that is tainted `STATE_PARTIAL`.
+
+        :param is_recomputed: a filled gap then counts as its cause only if no other gap can be
+        """
+        causes = [own for own in self.records.values() if own.since_ns <= time_ns and own.applies_to(device)]
+        if is_recomputed:
+            causes = [own for own in causes if own.state != "filled"] or causes
+        for own in causes:
+            if own.can_be_marked:
                 own.marked_ns = now_ns
                 own.result_ns = max(time_ns, own.result_ns or time_ns)
 

@@ -154,7 +154,7 @@ class GapRecorder:
                         device = event.device or ""
                         newest[device] = max(event.time, newest.get(device, event.time))
         for device, time_ns in newest.items():
-            self._records.add_mark(device, time_ns, now_ns)
+            self._records.add_mark(device, time_ns, now_ns, is_recomputed=self._recomputes)
 
     def repeat_acceptance(self) -> None:
         """At the end of a replay, tell the rebuilt stages that the operator has accepted their gaps."""
