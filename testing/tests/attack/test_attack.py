@@ -43,7 +43,7 @@ def test_no_result_waits_for_a_removed_site(seed: int) -> None:
     check("site", seed)
 
 
-@pytest.mark.soak
+@pytest.mark.soak("a further seed of the whole attack")
 def test_the_others_work_after_the_rewind_of_a_checkpoint_that_the_attacker_has_written() -> None:
     check("runner", 4300026)
 
