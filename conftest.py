@@ -6,6 +6,7 @@ Every test of the repository is also watched for secrets in what it prints (secu
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import re
 import signal
@@ -23,6 +24,7 @@ __all__ = (
     "pytest_ignore_collect",
     "pytest_itemcollected",
     "pytest_runtest_makereport",
+    "pytest_runtest_protocol",
     "pytest_runtest_setup",
     "pytest_runtest_teardown",
     "pytest_xdist_auto_num_workers",
@@ -115,6 +117,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         files.setdefault(item.path, len(files))
     places = {path: index / len(files) for files in files_by_folder.values() for path, index in files.items()}
     items.sort(key=lambda item: places[item.path])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[None, object, object]:
+    """Restore the root logger. A command in this process gives it a stream that ends with the test."""
+    handlers, level = list(logging.root.handlers), logging.root.level
+    try:
+        return (yield)
+    finally:
+        logging.root.handlers[:] = handlers
+        logging.root.setLevel(level)
 
 
 def _cpu_s() -> float:

@@ -200,9 +200,7 @@ impl GraphBase {
         }
         let id = (state.engine).attach_reader(route, name, label, kind, (replay, provisional));
         if let Some(callback) = callback {
-            let callback = Arc::new(callback);
-            self.held.callback(id, &callback);
-            state.callbacks.insert(id, callback);
+            self.set_callback(&mut state, id, callback);
         }
         state.forget_readers(route);
         Ok(id)

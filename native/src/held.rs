@@ -11,7 +11,7 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 
 use crate::callbacks::Callback;
-use crate::graph::{GraphBase, locked};
+use crate::graph::{GraphBase, State, locked};
 use crate::route::RouteBase;
 
 /// The Python objects that edges, nodes and routes need. The collector must count each reference once, so they are
@@ -25,10 +25,6 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    pub(crate) fn callback(&self, id: u32, callback: &Arc<Callback>) {
-        locked(&self.callbacks).insert(id, callback.clone());
-    }
-
     /// Remove the callback of an edge. Drop the result where no lock is held.
     #[must_use]
     pub(crate) fn without(&self, id: u32) -> Option<Arc<Callback>> {
@@ -108,6 +104,19 @@ pub(crate) fn show<T>(
 }
 
 impl GraphBase {
+    /// Give a callback to the engine, and show it to the collector. Returns the previous one: drop it where no lock is
+    /// held.
+    pub(crate) fn set_callback(
+        &self,
+        state: &mut State,
+        id: u32,
+        callback: Callback,
+    ) -> Option<Arc<Callback>> {
+        let callback = Arc::new(callback);
+        locked(&self.held.callbacks).insert(id, callback.clone());
+        state.callbacks.insert(id, callback)
+    }
+
     /// Detach edges and nodes, drop what they need, and wake everybody who waits for their events.
     pub(crate) fn take_off(&self, py: Python<'_>, ids: &[u32]) -> PyResult<()> {
         let mut callbacks = Vec::new();

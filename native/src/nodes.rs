@@ -1,7 +1,5 @@
 //! Operators of the graph: install them from a description and functions, and list them.
 
-use std::sync::Arc;
-
 use meshfold_core::engine::Uninstallable;
 use meshfold_core::node::{Description, Spec};
 use pyo3::exceptions::PyValueError;
@@ -67,9 +65,7 @@ impl GraphBase {
         let installed = state.engine.install(&spec, &indices);
         match installed {
             Ok(id) => {
-                let callback = Arc::new(Callback::Node(functions));
-                self.held.callback(id, &callback);
-                state.callbacks.insert(id, callback);
+                self.set_callback(&mut state, id, Callback::Node(functions));
                 drop(state);
                 self.run(py)?;
                 let due = self.state().engine.due();

@@ -1,7 +1,6 @@
 //! Steps of a supervised graph; see `core/src/engine/savepoint.rs`.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use meshfold_core::engine::{Failure, SUPERVISOR};
 use meshfold_core::object::unsaved_during;
@@ -86,9 +85,7 @@ pub(crate) fn supervise(
 ) {
     let mut state = graph.state();
     state.engine.supervise(exempt, step_results);
-    let before = state
-        .callbacks
-        .insert(SUPERVISOR, Arc::new(Callback::Wake(Some(changed))));
+    let before = graph.set_callback(&mut state, SUPERVISOR, Callback::Wake(Some(changed)));
     drop(state);
     drop(before);
 }

@@ -1,0 +1,34 @@
+"""A consumer keeps nothing of its earlier runs in memory."""
+
+from __future__ import annotations
+
+import gc
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.support.consumer_kinds import KINDS, Job, each_of
+from meshfold.testing import SimulatedMesh
+
+pytestmark = pytest.mark.slow
+
+
+def count_graphs() -> int:
+    gc.collect()
+    return sum(issubclass(type(value), mf.Graph) for value in gc.get_objects())
+
+
+@each_of([kind for kind in KINDS if kind.startswith(("map", "window", "actor", "thread", "gateway"))])
+async def test_a_rewind_frees_the_graph_of_the_previous_run(simulated_mesh: SimulatedMesh, kind: str) -> None:
+    simulated_mesh.allow_failures("no price")
+    job = await Job.create(simulated_mesh, kind)
+    job.error = lambda number: mf.Rejected("no price") if number == 2 else None
+    await job.start()
+    await job.store(1, 2, 3)
+    await job.has_done(1, 3)
+    counts = [count_graphs()]
+    for _ in range(2):
+        await job.command("rewind --yes")
+        await job.has_done(1, 3)
+        counts.append(count_graphs())
+    assert counts == counts[:1] * 3
