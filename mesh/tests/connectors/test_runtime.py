@@ -626,6 +626,40 @@ async def test_a_waiting_sink_gets_later_events_in_its_batch(simulated_mesh: Sim
     assert sorted(table.rows) == [0, 1, 2, 3]
 
 
+@pytest.mark.parametrize("failover", [False, True])
+@pytest.mark.parametrize("peer", ["works", "fails", "loses its response"])
+async def test_a_sink_that_stops_writes_its_batch_without_waiting_for_the_linger(
+    simulated_mesh: SimulatedMesh, peer: str, failover: bool
+) -> None:
+    class FailingTable(Table):
+        is_down = peer == "fails"
+
+        async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
+            await asyncio.sleep(1)
+            if self.is_down:
+                raise ConnectionResetError
+            await super().write(events, offset)
+
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        node.sink("table", table, of=NUMBERS, linger="5m", failover=failover)
+
+    mesh = simulated_mesh
+    table = FailingTable()
+    table.loses_answer = peer == "loses its response"
+    source, _ = await mesh.start("gateway", ("writer", app))
+    for value in (1.0, 2.0):
+        await source.publish(NUMBERS, value)
+    await mesh.advance(10)
+    assert not table.rows
+    await mesh.stop("writer")
+    assert table.rows == ([] if table.is_down else [1, 2])
+    table.is_down = False
+    await mesh.restart("writer")
+    await mesh.advance(10)
+    await mesh.stop("writer")
+    assert table.rows == [1, 2]
+
+
 async def test_status_explains_a_waiting_sink_and_a_skip_ends_the_wait(simulated_mesh: SimulatedMesh) -> None:
     class Failing(Table):
         async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:

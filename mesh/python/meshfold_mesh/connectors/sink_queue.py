@@ -4,7 +4,7 @@ Invariants:
 - Each added event is finished exactly once: it is written, or given up. Only closing the scope leaves an
   event unfinished.
 - An event is given up only after a write of that event alone has failed.
-- No write starts once the node's shutdown has begun.
+- Once the node's shutdown has begun, only `flush` starts a write.
 """
 
 from __future__ import annotations
@@ -119,6 +119,14 @@ class SinkQueue:
         self._is_stopping = True
         self._changed.set()
 
+    def flush(self) -> None:
+        """Start no more writes, except for a batch that waits only for its `linger`."""
+        is_lingering = self._spec.linger_s and self._queue and not (self.taken or self._queue[0].spans)
+        if is_lingering and not self._is_stopping:
+            self._take()
+            self._scope.spawn("writing the last batch", self._attempt())
+        self.stop()
+
     async def wait_for_room(self) -> None:
         """Wait until there is capacity for more events."""
         while self.waiting >= max(WAITING_MAX, 2 * self._most):
@@ -164,14 +172,14 @@ class SinkQueue:
                     await wait_for_event(self._changed, max(left_s, 0.001))
                     continue
                 self._next_write_s = now() + (self._spec.linger_s == 0) * WRITE_INTERVAL_S
+                self._take()
                 # Even a peer that never makes the write wait must let the other tasks run.
                 await asyncio.sleep(await self._attempt())
         finally:
             self._is_working = False
 
     async def _attempt(self) -> float:
-        """Write the next batch, and return the backoff in seconds."""
-        self._take()
+        """Write the events of `taken`, and return the backoff in seconds."""
         try:
             await self._write()
         except Exception as error:  # noqa: BLE001 - it is tried again, or given up

@@ -510,6 +510,12 @@ class SinkRunner(HandlerRunner):
         if self._replacement is None:
             super()._deliver_again(letters)
 
+    async def drain(self) -> None:
+        """See `TaskRunner.drain`. A batch that is not full is written without waiting for its `linger`."""
+        if self._replacement is None and self._task.phase == "connected":
+            self._queue.flush()
+        await super().drain()
+
     async def _stop(self, timeout_s: float | None = None) -> None:
         await super()._stop(timeout_s)
         if self._replacement is not None:

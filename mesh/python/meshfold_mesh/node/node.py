@@ -1098,7 +1098,8 @@ class Node:
         :param batch: the maximum number of events in one write. Defaults to the sink's attribute `batch`, or
             to 1,000
         :param linger: how long to wait for a batch to fill. Defaults to the sink's attribute `linger`.
-            Without one, events are written at once, but at most ten batches a second that are not full
+            Without one, events are written at once, but at most ten batches a second that are not full.
+            A sink that stops writes its batch without waiting
         :param timeout: the time after which a write counts as failed
         :raises WiringError: if an argument is invalid, the name is already in use, the route is not durable,
             or this node is a replica
