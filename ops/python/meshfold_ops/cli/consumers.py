@@ -323,7 +323,10 @@ def _replay_warning(task: ListedTask, downstream: Downstream) -> str:
     """Return what a replay of this consumer lacks, or an empty string."""
     warnings = [_retention_warning(task)]
     if task.progress.limitation in ("actors", "live_inputs"):
-        warnings.append("results that a live input or a timer has caused are superseded, but not recomputed")
+        warnings.append(
+            "if a live input or the timer of an actor has caused results, those are superseded, but not"
+            " recomputed"
+        )
     if task.progress.has_lazy_input:
         warnings.append(
             "its input has lazy payloads, and results that need one whose producer has evicted it or is"
