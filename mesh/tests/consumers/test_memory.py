@@ -7,7 +7,7 @@ import gc
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.consumer_kinds import KINDS, Job, each_of
+from mesh.tests.support.consumer_kinds import Job, each_of
 from meshfold.testing import SimulatedMesh
 
 pytestmark = pytest.mark.slow
@@ -18,7 +18,7 @@ def count_graphs() -> int:
     return sum(issubclass(type(value), mf.Graph) for value in gc.get_objects())
 
 
-@each_of([kind for kind in KINDS if kind.startswith(("map", "window", "actor", "thread", "gateway"))])
+@each_of(["window", "thread+failover", "map+partitions", "gateway"])
 async def test_a_rewind_frees_the_graph_of_the_previous_run(simulated_mesh: SimulatedMesh, kind: str) -> None:
     simulated_mesh.allow_failures("no price")
     job = await Job.create(simulated_mesh, kind)

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from meshfold_consensus import Candidate, Lease
 from meshfold_consensus.timing import LEASE_S_MAX
@@ -46,6 +46,13 @@ LEASE_DELAYS: Final = 4
 SLOW_LEASES: Final = 4
 
 
+class _Loss(NamedTuple):
+    """Commits that no node has: the number of the last one, and how many they are."""
+
+    highest: int
+    commits: int
+
+
 class FailoverSupervisor(TaskSupervisor):
     """Runs a task whenever this node wins its election.
 
@@ -77,6 +84,7 @@ class FailoverSupervisor(TaskSupervisor):
         self._copy = LocalCopy(host.me, context.scope, context.log, host.durable.committer.store, changelog)
         self._standby = Standby(context.log, changelog)
         self._lagging_since: float | None = None
+        self._loss = _Loss(0, 0)
         self._has_lost_lease = False
         #: the token in the changelog that has rejected this node's last claim, or 0
         self._fenced_by = 0
@@ -278,12 +286,15 @@ class FailoverSupervisor(TaskSupervisor):
             changelog.request_copy()
         highest = min(max(reported, state.unreachable, changelog.mark), SKIPPED_MAX)
         if lost := commits_between(state.number, highest):
-            self._discard_commits(lost)
+            if highest != self._loss.highest:
+                self._discard_commits(lost)
+            self._loss = _Loss(highest, lost)
             state.number = highest
             state.outputs = []
             changelog.request_copy()
         self._lagging_since = None
-        return lost
+        # The claim that found a loss may have ended before a commit recorded it.
+        return self._loss.commits if state.number == self._loss.highest else 0
 
     def _discard_commits(self, lost: int) -> None:
         now = self._scope.loop.time()

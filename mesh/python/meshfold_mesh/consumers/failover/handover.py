@@ -166,7 +166,9 @@ class Handover:
         used = [task for task in self._tasks.values() if task.saved]
         if not used:
             first = Assignment(self._epoch, self._options.partitions or 0, self._rules)
-            await all_of(self._tasks[name].write(first.parts, keeps_rest=False) for name in self._declared)
+            tasks = [self._tasks[name] for name in self._declared]
+            parts = [first.parts | await self._continued(task) for task in tasks]
+            await all_of(task.write(own, keeps_rest=False) for task, own in zip(tasks, parts, strict=True))
             return
         saved = max((Assignment.of(task.saved) for task in used), key=lambda assignment: assignment.epoch)
         change = await find_change(self._context, saved, [task.saved for task in used])
@@ -237,10 +239,14 @@ class Handover:
         for name, task in self._tasks.items():
             earlier = Assignment.of(task.saved).earlier
             parts = Assignment(self._epoch, saved.partitions, rules, earlier).parts
-            if has_run(task.saved):
-                parts |= await task.definition.hand_over(self._context, task.checkpoints)
-            plan[name] = _PendingParts(self._epoch, parts, keeps_rest=True)
+            plan[name] = _PendingParts(self._epoch, parts | await self._continued(task), keeps_rest=True)
         return plan
+
+    async def _continued(self, task: ClaimedTask) -> dict[str, bytes]:
+        """Return the parts with which a task continues. One that has lost all its checkpoints is not new."""
+        if has_run(task.saved) or task.checkpoints.lost:
+            return await task.definition.hand_over(self._context, task.checkpoints)
+        return {}
 
     async def _plan_move(self, saved: Assignment, change: AssignmentChange) -> dict[str, _PendingParts]:
         old = [self._tasks.get(name) for name in task_names(saved.partitions)]
