@@ -76,8 +76,21 @@ class GapRecorder:
         live = {route.tag for route in self._spec.live_inputs}
         newest = {(producer_key(tag, producer), gap.id): gap for tag, producer, gap in gaps}
         silent = {name for (name, _), gap in newest.items() if gap.cause == _OFFLINE and not gap.is_filled}
+        late_upstream = {
+            (producer_key(tag, producer), gap.key, gap.until_ns)
+            for tag, producer, gap in gaps
+            if gap.cause == "late" and gap.root != producer and not gap.is_filled
+        }
         for tag, producer, gap in gaps:
             name = producer_key(tag, producer)
+            if (
+                gap.is_filled
+                and gap.cause == "dead_letter"
+                and (name, gap.key, gap.until_ns) in late_upstream
+            ):
+                # It was redriven too late for a pipeline upstream, so only that gap remains.
+                self._records.remove(name, gap.id, seen_since_ns=0)
+                continue
             if name in silent and gap.cause == _OFFLINE and newest[name, gap.id].is_filled:
                 # No events have arrived: a later stage withdraws its gap, because an earlier one has it.
                 self._records.remove(name, gap.id, seen_since_ns=0)
