@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
-from meshfold.core import Graph, Schema, WiringError, route
+from meshfold.core import Graph, Retry, Schema, WiringError, route
+from meshfold_core.kernel.consumer_hooks import ConsumerHooks
+from meshfold_core.operators.savepoints import Savepoints
 
 pytestmark = pytest.mark.slow
 
@@ -116,6 +118,21 @@ def test_an_object_that_observes_with_its_own_method_is_collected(build: Callabl
     while any(ref() is not None for ref in refs) or others() - before:
         gc.collect()
         assert time.monotonic() < end, (sum(ref() is not None for ref in refs), others() - before)
+
+
+def test_a_supervised_graph_is_collected_even_if_nobody_has_taken_its_failure() -> None:
+    def run() -> weakref.ref[Graph]:
+        with Graph() as graph:
+            graph.pipe(READING).map(lambda value: graph.latest(OTHER) or 1 / value).observe(id)
+            hooks = ConsumerHooks(Retry())
+            hooks.on_change = graph.operators
+            Savepoints(graph, hooks, (), ())
+            graph.publish(READING, 0.0)
+        return weakref.ref(graph)
+
+    ref = run()
+    gc.collect()
+    assert ref() is None
 
 
 def test_a_thousand_small_applications_leave_nothing() -> None:

@@ -380,7 +380,10 @@ impl GraphBase {
         let edges: Vec<u32> = state.engine.edges().iter().map(|(id, _)| *id).collect();
         let nodes = state.engine.describe().into_iter().map(|node| node.id);
         let all: Vec<u32> = nodes.chain(edges).collect();
+        // Those of an interrupted step. Their tracebacks refer to this graph, and the collector does not see them.
+        let exceptions = std::mem::take(&mut state.exceptions);
         drop(state);
+        drop(exceptions);
         self.wakeup.close();
         self.take_off(py, &all)
     }
