@@ -122,7 +122,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol() -> Generator[None, object, object]:
     """Restore the root logger. A command in this process gives it a stream that ends with the test."""
-    handlers, level = list(logging.root.handlers), logging.root.level
+    handlers = list(logging.root.handlers)
+    level = logging.root.level
     try:
         return (yield)
     finally:
