@@ -50,6 +50,15 @@ def test_a_late_event_that_a_rewind_drops_again_is_open() -> None:
     assert states(records) == ["open"]
 
 
+def test_a_filled_gap_that_taints_a_recomputed_result_is_open() -> None:
+    records = GapRecords()
+    records.add(b"costs", Gap("offline", 10, None, id=1), PLACE, "repeated", 30)
+    records.add(b"costs", Gap("offline", 10, 20, id=1, is_filled=True), PLACE, "repeated", 30)
+    records.add_mark("truck-2", 15, 40, is_recomputed=True)
+    records.drop_harmless()
+    assert states(records) == ["open"]
+
+
 @pytest.mark.slow
 @given(st.integers(1, 1000), st.sets(st.integers(0, 3 * RECORDS_MAX), max_size=3))
 def test_merged_records_cover_every_gap_that_is_not_accepted(devices: int, accepts: set[int]) -> None:

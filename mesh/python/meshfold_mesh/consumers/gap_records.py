@@ -207,13 +207,16 @@ class GapRecords(msgspec.Struct, array_like=True):
     def add_mark(self, device: str, time_ns: int, now_ns: int, *, is_recomputed: bool = False) -> None:
         """Record a final result that is tainted `STATE_PARTIAL`.
 
-        :param is_recomputed: a filled gap then counts as its cause only if no other gap can be
+        :param is_recomputed: a filled gap then counts as its cause only if no other gap can be. It becomes
+            open, because the rewind has not helped
         """
         causes = [own for own in self.records.values() if own.since_ns <= time_ns and own.applies_to(device)]
         if is_recomputed:
             causes = [own for own in causes if own.state != "filled"] or causes
         for own in causes:
             if own.can_be_marked:
+                if is_recomputed and own.state == "filled":
+                    own.state = "open"
                 own.marked_ns = now_ns
                 own.result_ns = max(time_ns, own.result_ns or time_ns)
 
