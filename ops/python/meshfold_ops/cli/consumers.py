@@ -314,6 +314,7 @@ def _retention_warning(task: ListedTask) -> str:
     if task.kind == "pipeline":
         effect = "the rebuilt state can be partial, and results that depend on it are tainted STATE_PARTIAL"
         effect += "; the results from before the retained input are kept" * bool(expired)
+        effect += "; a result whose input is all lost is removed" * bool(lost)
     if any(amounts.get(route) for route in task.progress.ordered_inputs):
         effect += "; it forgets the expired rows of its table, so publish those that are still valid again"
     return f"events {what}, so {effect}"
