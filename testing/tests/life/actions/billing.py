@@ -69,6 +69,7 @@ class _Fleet:
         self._kwh = mf.route("{meter}/power/kwh", int, retention=retention)
         self._checked = mf.route("billing/energy/checked", int, retention=retention)
         self._is_fixed = False
+        self._wiped_ns = 0
         #: the meters that record, and those of them that are cut off
         self._recording = list(METERS)
         self._offline: set[str] = set()
@@ -96,6 +97,10 @@ class _Fleet:
             self._billing.suspects = {name for name in self._suspects if name}
             # A skip ends the leases, and the events after the checkpoint of a partition may have expired.
             self._billing.suspects |= {""} if self._is_brief and self._placement else set()
+            # Behind `key_by`, only the route or the producer of a late event shows its device.
+            has_late = self._backfill in incidents or self._dead_letter in incidents
+            if has_late and self._has_check and self._totals_input != BILLS:
+                self._billing.suspects.add("")
         self._mesh.record(
             f"fleet: retention {retention}, prices {self._has_prices}, times {self._has_times},"
             f" check {self._has_check}, totals of {self._totals_input},"
@@ -279,10 +284,13 @@ publishes = ["billing/>"]
         # That happens if the node with the other copy of a checkpoint was replaced.
         if not self._may_replay:
             self._mesh.allow_failures("and no node has them")
+            # Its outbox had the only other copy of the results, too.
+            self._billing.may_lose = True
         self._suspects.append(None)
 
         async def wipe() -> None:
             self._plant.history.store_damaged_at.append(self._mesh.elapsed_s)
+            self._wiped_ns = time.time_ns()
             self._mesh.wipe_broker()
             await self._mesh.advance(self._dice.choice((0, 10)))
 
@@ -292,6 +300,8 @@ publishes = ["billing/>"]
 
     async def _prepare(self, finding: Finding) -> None:
         self._is_fixed |= "fix the error" in finding.fix
+        if finding.is_of_store and (meter := finding.subject.partition("/")[0]) in METERS:
+            self._billing.lost_input += [Loss(name, meter, 0, self._wiped_ns) for name in ROUTES]
         if "`reads_since`" in finding.fix:
             await self._permit_replays()
 

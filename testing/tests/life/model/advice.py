@@ -61,7 +61,8 @@ def _check_billing(billing: Billing, followed: list[Advice]) -> Iterator[Violati
             if not is_due or row == Row(expected.get(row_id, -1), is_marked=False):
                 continue
             detail = f"{row_id} is {row}, and the meters have recorded {expected.get(row_id)}"
-            if not any(_covers(billing, loss, row_id) for loss in losses):
+            is_rebuilt = rows is not billing.outcomes[0] and (row is None or row.is_marked)
+            if not any(_covers(billing, loss, row_id) for loss in losses + billing.lost_input * is_rebuilt):
                 kind = "unexplained mark" if row is not None and row.is_marked else "unexplained row"
                 yield Violation(kind, row_id.table, f"{detail}; accepted: {losses}")
             elif not billing.may_lose:

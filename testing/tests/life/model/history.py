@@ -443,6 +443,8 @@ class Billing:
     reset: set[str] = field(default_factory=set[str])
     #: what `history` lists as preceding the input of a centre that has started again without checkpoints
     unread: list[Loss] = field(default_factory=list[Loss])
+    #: the input whose loss the operator has accepted at the store. A rewind removes or taints its results
+    lost_input: list[Loss] = field(default_factory=list[Loss])
     #: the meters that never return, if their stored readings may be gone, too
     vanished: set[str] = field(default_factory=set[str])
     #: the windows that end by this event time must be final
