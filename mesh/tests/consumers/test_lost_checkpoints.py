@@ -1,4 +1,4 @@
-"""The broker loses all checkpoints of a partitioned consumer, and the only node with copies of them is gone."""
+"""The broker loses all checkpoints of a partitioned consumer, and the node with their copies is gone."""
 
 from __future__ import annotations
 
