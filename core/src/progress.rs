@@ -357,7 +357,7 @@ impl Report {
 
     /// Return its bytes.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 
     /// Return the progress in the bytes of a report, which a producer has written on a route. Its keys get the `device`.

@@ -11,8 +11,8 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyTuple};
 
-use crate::call::FreshContext;
 use crate::codec::{decode, encode};
+use crate::fresh_context::FreshContext;
 use crate::graph::GraphBase;
 use crate::observers::call_observer;
 use crate::route::RouteBase;

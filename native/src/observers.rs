@@ -6,8 +6,8 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::PyType;
 
-use crate::call::FreshContext;
 use crate::errors::error;
+use crate::fresh_context::FreshContext;
 
 /// Call an observer. `Err` holds its exception, or a `WiringError` if it returned a coroutine.
 #[inline]

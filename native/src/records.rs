@@ -6,7 +6,6 @@
 //! Invariant: the bytes are those that msgspec writes. It is slow at dataclasses, so these are taken apart here.
 
 use std::ops::Range;
-use std::slice;
 
 use meshfold_core::json;
 use meshfold_core::payload::Payload;
@@ -15,8 +14,6 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 use serde::Serialize;
-
-use crate::call::call;
 
 /// Longer values are left to the schema, which knows their limit.
 const BYTES_MAX: usize = 1 << 20;
@@ -179,7 +176,7 @@ fn write_fitting(value: &Bound<'_, PyAny>, library: &Py<PyAny>, out: &mut Vec<u8
     {
         return append(out, &float.value());
     }
-    let written = call(value.py(), library, slice::from_ref(value)).ok()?;
+    let written = library.bind(value.py()).call1((value,)).ok()?;
     out.extend_from_slice(written.cast::<PyBytes>().ok()?.as_bytes());
     Some(())
 }

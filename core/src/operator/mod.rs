@@ -586,13 +586,13 @@ pub fn config<T: DeserializeOwned>(config: &Config) -> Result<T, BuildError> {
 
 /// Encode a state.
 pub fn save<T: serde::Serialize>(state: &T) -> Result<Vec<u8>, BuildError> {
-    postcard::to_stdvec(state)
+    postcard::to_vec(state)
         .map_err(|_| BuildError("its state has objects that cannot be saved".into()))
 }
 
 /// Return the length of what `save` would return.
 pub fn saved_size<T: serde::Serialize>(state: &T) -> Result<usize, BuildError> {
-    postcard::serialize_with_flavor(state, postcard::ser_flavors::Size::default())
+    postcard::serialized_size(state)
         .map_err(|_| BuildError("its state has objects that cannot be saved".into()))
 }
 
@@ -626,7 +626,7 @@ pub fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BuildError> {
     postcard::from_bytes(bytes).map_err(|error| invalid_state(&error))
 }
 
-fn invalid_state(error: &postcard::Error) -> BuildError {
+fn invalid_state(error: &impl std::fmt::Display) -> BuildError {
     BuildError(format!("the saved state is not valid: {error}"))
 }
 

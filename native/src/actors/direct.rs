@@ -11,8 +11,8 @@ use pyo3::prelude::*;
 
 use super::tick::is_unshared;
 use super::{StepBase, TickBase};
-use crate::call::FreshContext;
 use crate::callbacks::Callback;
+use crate::fresh_context::FreshContext;
 use crate::graph::{GraphBase, State};
 
 /// What the next tick can use again: the object of the last one, unless the actor kept it, and the room for results.
